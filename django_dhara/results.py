@@ -18,7 +18,6 @@ from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking, explain
-from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.encoding.tracebacks import OUTPUT_HEADING
@@ -336,7 +335,7 @@ def result_from_row(
         task,
         id=str(row.id),
         state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
-        reason=getattr(row, "reason_if_present", None),
+        reason=row.reason,
         erased=rare_options.retention(row.metadata).erased,
         corrected=rare_options.is_corrected(row.metadata),
         enqueued_at=row.enqueued_at,
@@ -434,7 +433,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     # some values that a row from another program may contain.
     queryset: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
     with sql.explain_setup_errors(rows.db):
-        task_rows = list(queryset.annotate(reason_if_present=sql.text(optional_column("dhara_task", "reason"))))
+        task_rows = list(queryset)
     for row in task_rows:
         runs = [Attempt(**run) for run in row.history]
         call = payload.read(row.text)

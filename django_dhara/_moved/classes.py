@@ -8,6 +8,8 @@ from inspect import getattr_static
 from types import ModuleType
 from typing import Any
 
+from django.utils.module_loading import import_string
+
 from django_dhara._moved.members import KEYWORDS, MEMBERS
 
 MODULES = {key.partition(":")[0] for key in (*KEYWORDS, *MEMBERS)}
@@ -33,9 +35,18 @@ def _locate(start: object, path: str) -> tuple[Any, str]:
 
 
 def _forward(path: str) -> Any:
+    if path.startswith("_moved."):
+        return _adapter(path)
     if path.endswith("()"):
         return lambda self, *args, **kwargs: getattr(*_locate(self, path))(*args, **kwargs)
     return property(lambda self: getattr(*_locate(self, path)), lambda self, new: setattr(*_locate(self, path), new))
+
+
+def _adapter(path: str) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return import_string(f"django_dhara.{path.removesuffix('()')}")(*args, **kwargs)
+
+    return call if path.endswith("()") else property(call)
 
 
 def _with_old_keywords(function: Callable[..., Any], keywords: dict[str, str]) -> Callable[..., Any]:

@@ -1,7 +1,7 @@
 """The members and parameters of released classes and functions that were renamed. All paths are below the package."""
 
 #: For each class, the old names and their new names. A new name can be a path from the instance, which ends with `()`
-#: if it leads to a method.
+#: if it leads to a method. A path that starts with `_moved.` names an adapter, which is given the instance.
 MEMBERS = {
     "admin.queue_pages.queue_admin:FormattedQueue": {
         "may_see": "may_view_tasks",
@@ -30,7 +30,7 @@ MEMBERS = {
     "doctor.context:DatabaseContext": {"of_backends": "backend_contexts"},
     "doctor.finding:ProblemType": {"seen": "finding"},
     "lifecycle.claim:QueueSelection": {"takes": "includes"},
-    "limits.capacity:Capacities": {"share_out": "allocate"},
+    "limits.capacity:Capacities": {"is_migrated": "_moved.old_tables.is_migrated", "share_out": "allocate"},
     "limits.claim_planner:LimitClaimer": {
         "goes_on": "has_work_within",
         "look": "scan",
@@ -47,6 +47,7 @@ MEMBERS = {
     "management.migrate_lock:Lock": {"must_be_held": "ensure_held", "take": "try_acquire"},
     "management.migration_history:History": {"keep": "save_digests", "troubles": "find_problems"},
     "management.terminal:Terminal": {"key": "read_key", "taken": "full_screen"},
+    "pruning.cleanup:TaskTable": {"exists": "_moved.old_tables.task_table_exists()"},
     "run.child_process:ChildProcess": {"ask": "request_stack", "lives": "is_alive", "problem": "wait_until_ready"},
     "run.signal_thread:SignalThread": {"lives": "is_alive"},
     "telemetry.log_lines:Event": {"is_heard": "is_enabled", "murmur": "log_throttled", "tell": "log"},

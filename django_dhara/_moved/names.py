@@ -11,9 +11,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "uncached": "disable_caching",
     },
     "access.reasons": {
+        "fetch_tasks": "_moved.old_tables.fetch_tasks",
         "PATIENCE": "TIMEOUT_SECONDS",
         "keys": "limit_keys",
-        "read": "fetch_tasks",
+        "read": "_moved.old_tables.fetch_tasks",
         "reason": "visible_reason",
     },
     "access.redaction": {
@@ -398,6 +399,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "contrib.sentry.listener": {"tell_dead": "report_dead", "tell_failed": "report_failed"},
     "database.notify": {"LOOK_AGAIN_SECONDS": "FOLLOW_UP_CLAIM_SECONDS"},
     "database.prepared": {"AFTER_STATEMENTS": "PREPARE_AFTER_STATEMENTS", "numbered": "number_parameters"},
+    "database.schema": {
+        "KnownTables": "_moved.old_tables.KnownTables",
+        "T": "_moved.old_tables.T",
+        "optional_column": "_moved.old_tables.optional_column",
+        "supports_held_tasks": "_moved.old_tables.supports_held_tasks",
+    },
     "database.session": {
         "POOLER_LOOKS": "POOLER_CHECKS",
         "SERVER_SHARE": "SERVER_TIMEOUT_FRACTION",
@@ -572,6 +579,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "flows.sweep": {"Place": "SweepCursor", "begin_turn": "reserve_slice", "end_turn": "finish_slice"},
     "flows.wait": {"LEAST_SECONDS": "MIN_STATEMENT_SECONDS"},
+    "flows.waits": {"has_table": "_moved.old_tables.has_step_table"},
     "health.checks": {
         "Finding": "CheckResult",
         "Wanted": "WorkerFilter",
@@ -646,8 +654,8 @@ RENAMED: dict[str, dict[str, str]] = {
     "lifecycle.followers": {"MARK": "FOLLOWERS_PLACEHOLDER"},
     "lifecycle.held": {
         "WAITS_AS": "WAITING_STATE",
-        "can_hold": "database.schema.supports_held_tasks",
-        "if_present": "database.schema.optional_column",
+        "can_hold": "_moved.old_tables.supports_held_tasks",
+        "if_present": "_moved.old_tables.optional_column",
     },
     "lifecycle.insert": {"columns": "column_parameters", "insert_alike": "insert_similar"},
     "lifecycle.lanes": {"OF_ALL_QUEUES": "ALL_QUEUE_LANES", "OF_NAMED_QUEUES": "NAMED_QUEUE_LANES"},
@@ -662,6 +670,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "spare": "extend_expired_leases",
     },
     "lifecycle.settle": {
+        "UNMIGRATED_SECONDS": "_moved.old_tables.UNMIGRATED_SECONDS",
         "RENEW": "lifecycle.running.RENEW",
         "Renewal": "lifecycle.running.Renewal",
         "Report": "lifecycle.running.Report",
@@ -689,6 +698,10 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "limits.explain": {"obstacles": "blocking_reasons", "of_key": "describe_key", "of_pause": "describe_pause"},
     "limits.fairness": {"MOST_LINES": "MAX_LINES", "Turns": "RoundRobin"},
+    "limits.holders": {
+        "STORED_HOLDERS": "_moved.old_tables.STORED_HOLDERS",
+        "STORES_HOLDERS": "_moved.old_tables.STORES_HOLDERS",
+    },
     "limits.keys": {
         "covers": "has_all_limit_keys",
         "key_of": "make_limit_key",
@@ -713,10 +726,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "run_services": "maintenance.services.run_services",
         "serve": "maintenance.services.run_services",
     },
-    "maintenance.scheduler": {"LOOK_SECONDS": "SCHEDULE_POLL_SECONDS"},
+    "maintenance.scheduler": {
+        "NO_TABLE_SECONDS": "_moved.old_tables.NO_TABLE_SECONDS",
+        "LOOK_SECONDS": "SCHEDULE_POLL_SECONDS",
+    },
     "management.commands.dhara_top": {"PAUSE_SECONDS": "REFRESH_SECONDS"},
     "management.console": {"VARIABLE": "LOG_FORMAT_ENV_VAR", "is_here": "has_own_handler", "log_here": "setup_logging"},
-    "management.database_errors": {"in_one_line": "as_command_errors"},
+    "management.database_errors": {"NOT_MIGRATED": "database.sql.NOT_MIGRATED", "in_one_line": "as_command_errors"},
     "management.flags": {
         "MOST_CHARACTERS": "MAX_CHARACTERS",
         "UNREAD": "BROKEN_PIPE_EXIT_CODE",
@@ -770,6 +786,8 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "metrics.server": {"registry_of": "build_registry"},
     "metrics.shared": {"NAME": "ENQUEUED_METRIC", "is_on": "is_enabled"},
+    "models.schedules": {"ScheduleManager": "_moved.old_tables.ScheduleManager"},
+    "models.tasks": {"NEW_COLUMNS": "_moved.old_tables.NEW_COLUMNS"},
     "operate.bulk": {
         "AHEAD": "SEARCH_SIZE",
         "BATCH": "BATCH_SIZE",
@@ -801,6 +819,11 @@ RENAMED: dict[str, dict[str, str]] = {
         "MOST_CHARACTERS": "MAX_CHARACTERS",
         "MOST_QUESTIONS": "MAX_CACHED_RESULTS",
         "Recent": "ProbeCache",
+    },
+    "pruning.remove": {"remove": "_moved.old_tables.remove"},
+    "pruning.retention": {
+        "UNINDEXED_SECONDS": "_moved.old_tables.UNINDEXED_SECONDS",
+        "has_index": "_moved.old_tables.has_index",
     },
     "results": {
         "changed": "copy_task",
@@ -885,6 +908,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "schedules.slots": {"SlotOf": "TaskSlot", "slot_of": "parse_slot", "with_slot": "dump_metadata_with_slot"},
     "schedules.tick": {
+        "has_table": "_moved.old_tables.has_schedule_table",
         "BROKEN": "MAX_RETRY_DELAY",
         "Due": "DueSchedule",
         "Started": "StartedTask",

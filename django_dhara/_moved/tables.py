@@ -120,6 +120,7 @@ MOVED_FROM_85BFF0D5 = {
 }
 MOVED_FROM_DC27481 = {
     "access.waiting": "access.reasons",
+    "admin.migrated": "_moved.old_tables",
     "admin.task_page.transitions": "_moved.transitions",
     "api.calls": "api.enqueue",
     "api.changes": "api.bulk",

@@ -18,11 +18,9 @@ from django_dhara import humanize
 from django_dhara.access import redaction
 from django_dhara.commands.definition import is_command
 from django_dhara.conf import project
-from django_dhara.database import sql
 from django_dhara.encoding.jsonb import storable
 from django_dhara.encoding.tracebacks import OUTPUT_HEADING
 from django_dhara.models import RunLog
-from django_dhara.pruning.cleanup import LOGS
 from django_dhara.telemetry import log_lines
 
 #: Why the lines of a log are hidden: `REDACT` is set without `REDACT_LOGS`, or `REDACT_LOGS` has failed.
@@ -51,9 +49,7 @@ class DisplayedLines(NamedTuple):
 
 
 def list_logs(alias: str, task: UUID, *, with_lines: bool = False) -> list[RunLog]:
-    """Return a task's logs, oldest first. There are none if the table does not exist yet."""
-    if not LOGS.exists(sql.on(alias)):
-        return []
+    """Return a task's logs, oldest first."""
     logs = RunLog.objects.using(alias).filter(task_id=task).order_by("lease")
     return list(logs if with_lines else logs.defer("lines"))
 

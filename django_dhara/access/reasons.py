@@ -6,35 +6,18 @@ enabled.
 
 from __future__ import annotations
 
-from typing import Any
-
 from django_dhara.access import redaction
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows import explain
 from django_dhara.humanize import isolate_name
 from django_dhara.limits.keys import split_key, split_line
-from django_dhara.models import Task, TaskQuerySet
-from django_dhara.models.tasks import NEW_COLUMNS
+from django_dhara.models import Task
 from django_dhara.states import EXPIRED, REPLACED, State
 
 #: The placeholder for text that must not be shown.
 HIDDEN = "…"
 #: The timeout, in seconds, for the queries that determine what a task is waiting for.
 TIMEOUT_SECONDS = 1.5
-
-
-def fetch_tasks(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
-    """Load the tasks with all columns except `deferred`.
-
-    If the database has not been fully migrated yet, the fields for the missing columns are set to None.
-    """
-    if supports_held_tasks(sql.on(tasks.db)):
-        return list(tasks.defer(None).defer(*deferred))
-    rows = list(tasks.defer(*deferred))
-    for row in rows:
-        vars(row).update(dict.fromkeys(NEW_COLUMNS))
-    return rows
 
 
 def waits_for(alias: str, task: Task) -> str | None:

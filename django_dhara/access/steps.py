@@ -18,8 +18,6 @@ from django.db.models.functions import Left, Length
 
 from django_dhara.access import logs, redaction
 from django_dhara.commands.definition import is_command
-from django_dhara.database import sql
-from django_dhara.flows.waits import has_table
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
 
@@ -75,8 +73,8 @@ class DisplayedStep(NamedTuple):
 
 
 def count_steps(alias: str, task: UUID) -> int:
-    """Return the number of a task's steps, which is zero if the table does not exist yet."""
-    return Step.objects.using(alias).filter(task_id=task).count() if has_table(sql.on(alias)) else 0
+    """Return the number of a task's steps."""
+    return Step.objects.using(alias).filter(task_id=task).count()
 
 
 def read_steps(

@@ -21,7 +21,6 @@ navigation.py    the tabs and breadcrumbs of every page
 readonly.py      the base class of all pages
 forms.py         collects the errors of a page's forms
 lists.py         the base classes of all lists
-migrated.py      the notice that is shown until `migrate` has run
 calls.py         shows a task as a call, such as `ship(order_id=26)`
 audit.py         reads and writes entries in Django's admin log
 links.py         URLs of pages

@@ -22,6 +22,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
 from django_dhara.admin.text import visible
+from django_dhara.database.schema import asks_to_migrate
 from django_dhara.tasks import shards
 
 #: The timeout for the queries of a list page.
@@ -54,12 +55,13 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def urls(self) -> list[Any]:
         """The URL patterns, including those added by subclasses.
 
-        Each view is wrapped so that it shows a notice if the database is unsupported, and avoids a shard that is down.
+        Each view is wrapped so that it shows a notice if the database is unsupported or not migrated, and avoids a
+        shard that is down.
         """
         patterns = self.get_urls()
         for pattern in patterns:
             if isinstance(pattern, URLPattern):
-                pattern.callback = self._needs_postgresql(pattern.callback)
+                pattern.callback = asks_to_migrate(self._needs_postgresql(pattern.callback))
         return patterns
 
     def _needs_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:

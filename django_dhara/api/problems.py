@@ -147,9 +147,9 @@ def _from_database_error(error: BaseException) -> Problem | None:
         case OperationalError() | InterfaceError() | InternalError() | psycopg.OperationalError():
             _log_throttled(type(error.__cause__ or error).__name__)
             return unavailable_error("The database is unreachable or read-only. Try again.")
-        case ProgrammingError() if getattr(error.__cause__, "sqlstate", "") in ("42P01", "42703"):
+        case ProgrammingError() if sql.is_not_migrated(error):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
-            return unavailable_error("The database has not been migrated for this version of django_dhara.")
+            return unavailable_error("The database is not fully migrated. Run `manage.py migrate`.")
     return None
 
 

@@ -20,7 +20,6 @@ from django.utils import translation
 from ninja import Query
 
 from django_dhara import models, search
-from django_dhara.access import reasons
 from django_dhara.access.columns import displayed_text
 from django_dhara.api import decision, enqueue, filters, schedule_input, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
@@ -387,9 +386,8 @@ def _recurrence_warnings(row: Any) -> list[str]:
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
     if not caller.has_access(VIEW_TASKS):
         return None
-    tasks = reasons.fetch_tasks(
-        models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.LARGE_COLUMNS
-    )
+    rows = models.Task.objects.using(backend.settings.database).defer(*serializers.LARGE_COLUMNS)
+    tasks = rows.filter(id=row.last_task_id)
     return next((serializers.serialize_summary(task, caller) for task in tasks if decision.allows(caller, task)), None)
 
 

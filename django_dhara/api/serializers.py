@@ -95,11 +95,8 @@ def with_text_columns(rows: models.TaskQuerySet) -> Any:
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
-    """Fetch a row for `serialize_task`, or None if it does not exist. This works even if migrations are pending."""
-    return next(
-        iter(reasons.fetch_tasks(with_text_columns(models.Task.objects.using(alias).filter(id=id_)), *LARGE_COLUMNS)),
-        None,
-    )
+    """Fetch a row for `serialize_task`, or None if it does not exist."""
+    return with_text_columns(models.Task.objects.using(alias).filter(id=id_)).first()
 
 
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:

@@ -11,7 +11,6 @@ from ninja import Query
 from ninja.responses import Status
 
 from django_dhara import models
-from django_dhara.access import reasons
 from django_dhara.api import decision, enqueue, filters, schemas, scope, serializers
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.guesses import key_conflict_error
@@ -85,12 +84,7 @@ def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[sc
 
 def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
     with scope.time_limited_transaction(alias):
-        return {
-            row.id: row
-            for row in reasons.fetch_tasks(
-                models.Task.objects.using(alias).filter(id__in=ids), *serializers.LARGE_COLUMNS
-            )
-        }
+        return models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(ids)
 
 
 def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Task | None) -> schemas.Enqueued:

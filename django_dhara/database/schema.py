@@ -1,65 +1,33 @@
-"""Lets statements run on the schema of an earlier release, which lacks some tables and columns."""
+"""Deals with tables that are older than this version needs.
+
+Statements assume that `REQUIRED_MIGRATION` is applied, and workers wait until it is. In other processes, a statement
+fails if it needs a missing table or column. `sql.is_not_migrated()` recognizes that error, so that the user can be told
+to run `migrate`.
+"""
 
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable
+from functools import wraps
+from typing import Concatenate, ParamSpec
 
 import psycopg
+from django.db import DatabaseError, connections, transaction
+from django.http import HttpRequest, HttpResponse
+from django.utils.cache import add_never_cache_headers
+from django.utils.log import log_response
+from django.utils.translation import gettext as _
 
 from django_dhara import migrations
-from django_dhara.database.sql import NOT_MIGRATED, Execute
+from django_dhara.database.sql import Execute, is_not_migrated
 
-T = TypeVar("T")
+P = ParamSpec("P")
 
-
-def supports_held_tasks(execute: Execute) -> bool:
-    """Return whether the schema supports HELD tasks, which requires migration 0011."""
-    [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
-    return bool(exists)
-
-
-class KnownTables:
-    """Remembers which tables exist, so that a periodic job does not check for them every time that it runs."""
-
-    def __init__(self) -> None:
-        #: The statements of the form `SELECT to_regclass(...) IS NOT NULL` that have returned true.
-        self._passed_checks: set[str] = set()
-
-    def run(self, job: Callable[[Execute], T], execute: Execute) -> T:
-        """Run a job that is safe to repeat. If a migration has been reversed, run it again with all of its checks."""
-
-        def execute_unless_known(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-            if statement in self._passed_checks:
-                return [(True,)]
-            rows = execute(statement, parameters)
-            if "*/ SELECT to_regclass(" in statement and rows == [(True,)]:
-                self._passed_checks.add(statement)
-            return rows
-
-        try:
-            return job(execute_unless_known)
-        except psycopg.Error as error:
-            if error.sqlstate not in NOT_MIGRATED or not self._passed_checks:
-                raise
-        self._passed_checks.clear()
-        return job(execute_unless_known)
-
-
-def optional_column(table: str, column: str) -> str:
-    """Return SQL that reads a text column, or evaluates to NULL if the table does not have that column yet.
-
-    If the column is missing, PostgreSQL resolves its name to the NULL column of the outer query. This way, frequently
-    run statements do not need a catalog lookup to check for the column.
-    """
-    return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"
-
-
-#: The newest migration that workers of this version need. It is never newer than the last one of the previous release.
+#: The newest migration that this version needs. It is never newer than the last one of the previous release.
 #: This lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section
 #: of CONTRIBUTING.md.
-REQUIRED_MIGRATION = "0011_limits_and_links"
+REQUIRED_MIGRATION = "0022_enqueue_permission"
 
 
 _APPLIED_MIGRATIONS = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
@@ -75,3 +43,32 @@ def missing_migrations(execute: Execute) -> list[str]:
     except psycopg.errors.UndefinedTable:
         applied_names = set()
     return sorted(set(required_names) - applied_names)
+
+
+def asks_to_migrate(view: Callable[Concatenate[HttpRequest, P], HttpResponse]) -> Callable[..., HttpResponse]:
+    """Decorate a view so that it asks the user to run `migrate` if a table or column is missing.
+
+    The response is plain text, because a template may run queries, and the request's transaction has failed.
+    """
+
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: P.args, **kwargs: P.kwargs) -> HttpResponse:
+        try:
+            return view(request, *args, **kwargs)
+        except DatabaseError as error:
+            if not is_not_migrated(error):
+                raise
+            _roll_back_request()
+            message = _("The database is not fully migrated. Run “manage.py migrate”.")
+            response = HttpResponse(message, content_type="text/plain; charset=utf-8", status=503)
+            add_never_cache_headers(response)
+            log_response("Not migrated: %s", request.path, response=response, request=request, exception=error)
+            return response
+
+    return wrapper
+
+
+def _roll_back_request() -> None:
+    for connection in connections.all(initialized_only=True):
+        if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
+            transaction.set_rollback(True, using=connection.alias)

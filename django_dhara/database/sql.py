@@ -139,6 +139,11 @@ def run(
 NOT_MIGRATED = frozenset({"42P01", "42703", "3F000"})
 
 
+def is_not_migrated(error: BaseException) -> bool:
+    """Return whether an error from Django or psycopg is about a missing table, column or schema."""
+    return getattr(error.__cause__ or error, "sqlstate", None) in NOT_MIGRATED
+
+
 @contextmanager
 def explain_setup_errors(alias: str) -> Iterator[None]:
     """Add advice to errors that occur because `alias` is not a PostgreSQL database or has not been migrated.
@@ -149,14 +154,14 @@ def explain_setup_errors(alias: str) -> Iterator[None]:
     try:
         yield
     except DatabaseError as error:
-        hint = _get_setup_hint(alias, getattr(error.__cause__, "sqlstate", None))
-        if hint is None:
+        hint = _get_setup_hint(alias, error)
+        if hint is None or hint in str(error):
             raise
         message, *_ = str(error).splitlines() or [""]
         raise type(error)(f"{hint} Original error: {message}") from error.__cause__
 
 
-def _get_setup_hint(alias: str, sqlstate: str | None) -> str | None:
+def _get_setup_hint(alias: str, error: DatabaseError) -> str | None:
     if connections[alias].vendor != "postgresql":
         return (
             f"The task queue requires PostgreSQL, but DATABASES[{alias!r}] uses {connections[alias].display_name}. "
@@ -164,7 +169,7 @@ def _get_setup_hint(alias: str, sqlstate: str | None) -> str | None:
             "django_dhara.testing.InlineBackend in tests. Functions that change rows, such as cancel() and "
             "schedules.set(), need PostgreSQL with any backend."
         )
-    if sqlstate in NOT_MIGRATED:
+    if is_not_migrated(error):
         return f"DATABASES[{alias!r}] is missing django_dhara's tables. {_how_to_migrate(alias)}"
     return None
 

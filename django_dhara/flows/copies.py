@@ -6,7 +6,6 @@ from collections.abc import Collection, Sequence
 from uuid import UUID
 
 from django_dhara.database.link_sql import COMPLETED, FOLLOWS_COPY, NEWEST_CHILD, OPEN, is_child_of
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.states import REVIVABLE
@@ -95,7 +94,7 @@ def _find_parts(execute: Execute, ids: Sequence[UUID]) -> dict[UUID, set[UUID]]:
     """Map each task or set above these tasks to its subtasks and called tasks that lead to them."""
     parts: dict[UUID, set[UUID]] = {}
     seen = set(ids)
-    while ids and supports_held_tasks(execute):
+    while ids:
         for id_, owner in (links := execute(_OWNERS, {"id": array(ids)})):
             parts.setdefault(owner, set()).add(id_)
         seen.update(ids := [*{owner for _, owner in links} - seen])
@@ -113,7 +112,7 @@ def take_places(execute: Execute, ids: Sequence[UUID]) -> None:
     """Make flows wait for these tasks, which were just retried or made, instead of for their relatives."""
     families, given = _find_families(execute, ids, by_hand=False), set(ids)
     takers = {id_: max(family & given) for id_, family in families.items() if id_ not in given}
-    if takers and supports_held_tasks(execute):
+    if takers:
         execute(_TAKE_PLACES, {"holder": array([*takers]), "taker": array([*takers.values()])})
 
 

@@ -9,7 +9,6 @@ from uuid import UUID
 from django.dispatch import Signal
 
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows.advance import Advance
 from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import Task
@@ -32,7 +31,7 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
         parts: the ids of newly added subtasks, which are checked for cycles.
     """
     advance = Advance(ended, waiters)
-    if (advance or parts) and supports_held_tasks(sql.on(database)):
+    if advance or parts:
         advance.break_cycles(sql.on(database), list(parts))
         decided_tasks = advance.run(sql.on(database), FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided_tasks if not task.reason}:

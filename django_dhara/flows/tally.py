@@ -10,7 +10,6 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN, has_link
-from django_dhara.database.schema import optional_column, supports_held_tasks
 from django_dhara.states import NOT_NEEDED
 
 #: A group of more than `LARGE` tasks is counted from its links alone. At most `MAX_READ` other members are read, and at
@@ -51,7 +50,7 @@ class Tally(NamedTuple):
 #: The task and the transaction are read in one snapshot, so a task cannot be committed between the two.
 #: If a batch is closed by a failure handler, and that is canceled because nothing has failed, the batch has succeeded.
 _TASK = f"""/* dhara:tally_task */
-SELECT CASE WHEN {optional_column("dhara_task", "reason")} = '{NOT_NEEDED}' THEN 'COMPLETED' ELSE state END,
+SELECT CASE WHEN reason = '{NOT_NEEDED}' THEN 'COMPLETED' ELSE state END,
        coalesce(lease > 0, false), CASE WHEN pg_column_size(progress) < 10000 THEN progress::text END,
        pg_current_xact_id_if_assigned()::text,
        coalesce(NOT pg_visible_in_snapshot(%(transaction)s::text::xid8, pg_current_snapshot()), false)
@@ -129,7 +128,7 @@ def read_tally(database: str, task: UUID, transaction: str | None = None) -> Tal
     """
     execute = sql.on(database)
     [[state, has_started, progress, *transactions]] = execute(_TASK, {"id": task, "transaction": transaction})
-    has_members = state and supports_held_tasks(execute) and execute(_HAS_LINKS, {"id": task})
+    has_members = state and execute(_HAS_LINKS, {"id": task})
     return Tally(
         state, has_started, progress, _count_members(database, task) if has_members else Members(), *transactions
     )

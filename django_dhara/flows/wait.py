@@ -18,7 +18,6 @@ from django.utils.asyncio import async_unsafe
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import notify, sql
 from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.errors import NotCommitted, WaitTimeout
 from django_dhara.flows import links
@@ -104,7 +103,7 @@ class Watch:
         By default, the query runs on Django's connection.
         """
         execute = execute or sql.on(self._options.database)
-        rows = execute(_INCOMPLETE_PART, {"id": self._task}) if supports_held_tasks(execute) else ()
+        rows = execute(_INCOMPLETE_PART, {"id": self._task})
         return Part(*rows[0]) if rows else None
 
     def _has_ended(self) -> bool:
@@ -140,7 +139,7 @@ class Watch:
         """
         execute = self._session.execute
         has_ended, queue = self._read_status()
-        if not has_ended and self._options.notify and not self._session.is_pooled and supports_held_tasks(execute):
+        if not has_ended and self._options.notify and not self._session.is_pooled:
             execute(f'LISTEN "{links.CHANNEL}"')
             links.insert(execute, [links.NewLink(str(UUID(int=0)), self._task, "WATCH")])
             notify.send_on(execute, self._alias, [queue])

@@ -13,17 +13,11 @@ from uuid import UUID
 from django_dhara.database.link_sql import OPEN
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.expire import DecidedTask
-from django_dhara.pruning.cleanup import STEPS
 
 
 def step_id_sql(name: str) -> str:
     """Return SQL for the UUID that stands for the step with this name, in the links to the tasks that it has called."""
     return f"encode(substr(sha256(convert_to({name}, 'UTF8')), 1, 16), 'hex')::uuid"
-
-
-def has_table(execute: Execute) -> bool:
-    """Return whether the migration that adds steps has been applied."""
-    return STEPS.exists(execute)
 
 
 _IS_OPEN_CALL = "kind = 'CALL' AND state = 'OPEN'"
@@ -79,4 +73,4 @@ def tasks_with_messages(execute: Execute, *, limit: int) -> list[UUID]:
 
 def callers(execute: Execute, after: str, *, limit: int) -> list[UUID]:
     """Return the next tasks that are waiting for the tasks that they have called, in order of their ids."""
-    return [id_ for (id_,) in execute(_CALLERS, {"after": after, "limit": limit})] if has_table(execute) else []
+    return [id_ for (id_,) in execute(_CALLERS, {"after": after, "limit": limit})]

@@ -165,15 +165,12 @@ def claim(
             text, the whole statement fails.
         max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`
             for claims that have `tells_start` or `can_expire` set.
-        notes: passes information about held tasks in and out, and is updated in place. None if the schema does not
-            support held tasks, in which case expiry and paused functions are ignored.
+        notes: passes information about held tasks in and out, and is updated in place.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
         suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
     """
     parameters = _build_parameters(wanted, unknown, view, limit, suspects)
-    statement = _build_claim_statement(
-        alias, has_queue_list=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None
-    )
+    statement = _build_claim_statement(alias, has_queue_list=bool(wanted.queues), with_contents=with_contents)
     parameters |= {"durable": durable, "suspicion": suspicion}
     if notes:
         parameters["lowest"] = notes.lowest_priority
@@ -365,7 +362,7 @@ SELECT jsonb_build_object(
     'has_lower', EXISTS (SELECT FROM first_pending
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
     'flush', {flush},
-    'has_links', {has_links},
+    'has_links', (SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1),
     'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
                WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),
@@ -385,14 +382,13 @@ MUST_NOT_START = {
     "is_paused": f"""task.function = ANY (ARRAY(
         SELECT name FROM dhara_override WHERE backend = %(backend)s AND is_function AND {PAUSED}))""",
 }
-_HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
 
 
 def start_run_sql(*, with_contents: bool, times: str = _TIMES, can_expire: str = "false", **columns: str) -> str:
     """Return an UPDATE that assigns the tasks in the CTE `chosen` to a worker and returns the fields of `Claim`.
 
     Args:
-        can_expire: `CAN_EXPIRE`, if the tables have its columns.
+        can_expire: `CAN_EXPIRE`, if the worker is to record the start of a task that can expire.
         columns: SQL expressions that override `line`, `is_expired`, `is_paused` or any of the `CONTENTS` columns.
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
@@ -407,9 +403,7 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, can_expire: str =
 
 
 @cache
-def _build_claim_statement(
-    alias: str, *, has_queue_list: bool, with_contents: bool = True, can_hold: bool = False
-) -> str:
+def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: bool = True) -> str:
     """Build the claim statement. It is based on `Task.objects.ready()`, like the admin and the metrics."""
     statement = _STATEMENT.format(
         **_build_sql_fragments(
@@ -419,10 +413,7 @@ def _build_claim_statement(
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         max_lanes=MAX_LANES,
-        start_of_run=start_run_sql(
-            with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **(MUST_NOT_START if can_hold else {})
-        ),
-        has_links=_HAS_LINKS if can_hold else "false",
+        start_of_run=start_run_sql(with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **MUST_NOT_START),
         nulls=", ".join(["NULL"] * len(fields(Claim))),
     )
     return FrequentStatement(statement)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 from uuid import UUID
 
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.states import EXPIRED
@@ -43,7 +42,7 @@ def expire(execute: Execute, backend: str, *, limit: int) -> list[DecidedTask]:
 
 def is_past_expiry(execute: Execute, task: UUID) -> bool:
     statement = "SELECT 1 FROM dhara_task WHERE id = %(id)s AND expires_at <= statement_timestamp()"
-    return supports_held_tasks(execute) and bool(execute(statement, {"id": task}))
+    return bool(execute(statement, {"id": task}))
 
 
 def execute_decision(execute: Execute, statement: str, **parameters: object) -> list[DecidedTask]:

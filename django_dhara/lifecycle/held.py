@@ -1,18 +1,15 @@
 """Definitions for HELD tasks that are shared by the statements in this package.
 
 A task is HELD instead of PENDING if it is waiting on other tasks (the `awaits` column), or if it is subject to limits
-(the `line` column, which stores its limit keys). The first release's schema has neither column, and this version must
-still work with that schema.
+(the `line` column, which stores its limit keys).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django_dhara.database.schema import optional_column
-
 #: SQL for the state (PENDING or HELD) that the row `task` should have until its next run.
-WAITING_STATE = f"CASE WHEN {optional_column('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
+WAITING_STATE = "CASE WHEN task.line IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
 
 @dataclass(slots=True)

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from uuid import UUID
 
 from django_dhara.database.link_sql import NOT_COMPLETED
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.states import RESOLVED
@@ -62,5 +61,5 @@ RETURNING id
 
 def resolve_originals(execute: Execute, ids: Sequence[UUID] | str) -> None:
     """For each of these tasks that is a completed copy, mark its dead originals and their called tasks as resolved."""
-    if ids and supports_held_tasks(execute):
+    if ids:
         execute(_RESOLVE, {"id": ids if isinstance(ids, str) else array(ids)})

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.direct import DirectStatement
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding import rare_options
 from django_dhara.errors import LeaseLost
@@ -81,14 +80,6 @@ class SettleResult(NamedTuple):
     refused: bool = False
 
 
-_NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITING_STATE} ELSE held.next END"
-#: Used instead of `_NEXT_STATE` if an outcome has limit keys or a reason in its `message`. This variant writes the
-#: columns `line` and `reason`, which older schemas do not have.
-_WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
-                     WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
-        line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
-        reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END"""
-
 #: SQL for the task's new metadata. For a completed run, the `fingerprint` column is reused to pass the result's type
 #: information, if any.
 _METADATA = f"""CASE WHEN held.is_woken THEN {WITHOUT_FLAG}
@@ -101,7 +92,8 @@ _DECIDING_COLUMNS = "id, metadata, cancel_requested_at, failures, interrupted, m
 
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
 #: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. A task that was
-#: interrupted or returned unstarted keeps its `run_at`, which preserves its position in the queue.
+#: interrupted or returned unstarted keeps its `run_at`, which preserves its position in the queue. If an outcome has
+#: limit keys or a reason, they are passed in `message`.
 _SETTLE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(
@@ -125,7 +117,10 @@ held AS MATERIALIZED (
 ),
 settled AS (
     UPDATE dhara_task AS task
-    SET {_NEXT_STATE},
+    SET state = CASE WHEN held.next <> 'PENDING' THEN held.next
+                     WHEN held.verb = 'hold' THEN 'HELD' ELSE {WAITING_STATE} END,
+        line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
+        reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END,
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
@@ -194,7 +189,7 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     Args:
         max_interrupted: the number of interruptions that makes a task DEAD.
     """
-    statement, parameters = _statement_for_successes(endings) or _statement_for_any_outcomes(execute, endings)
+    statement, parameters = _statement_for_successes(endings) or _statement_for_any_outcomes(endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     results: list[SettleResult | None] = [None] * len(endings)
@@ -225,27 +220,10 @@ def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, 
     }
 
 
-def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
+def _statement_for_any_outcomes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
     now = monotonic()
     columns = zip(*[_ending_to_row(ending, now) for ending in endings], strict=True)
-    parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    lacks_result = any(isinstance(ending.outcome, Completed) and ending.outcome.reason for ending in endings)
-    if lacks_result or "hold" in parameters["verb"] or "call off" in parameters["verb"]:
-        if supports_held_tasks(execute):
-            return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
-        if "hold" in parameters["verb"]:
-            return _statement_for_any_outcomes(execute, [*map(_postpone_if_held, endings)])
-    return _SETTLE, parameters
-
-
-#: Until the migrations are applied, a task with limits cannot be put on hold. It is retried after this many seconds
-#: instead.
-UNMIGRATED_SECONDS = 5.0
-
-
-def _postpone_if_held(ending: Ending) -> Ending:
-    is_held = isinstance(ending.outcome, HandedBack) and ending.outcome.line is not None
-    return ending._replace(outcome=HandedBack(UNMIGRATED_SECONDS)) if is_held else ending
+    return _SETTLE, dict(zip(_COLUMNS, map(array, columns), strict=True))
 
 
 _SETTLED = {state.value: SettleResult(state) for state in State}

@@ -19,8 +19,6 @@ from django_dhara.limits.holders import (
     HOLDERS_AS_TEXT,
     MAX_HOLDERS,
     MUST_SCAN,
-    STORED_HOLDERS,
-    STORES_HOLDERS,
     LastScan,
     parse_holders,
 )
@@ -61,11 +59,11 @@ KEY_ROW = """SELECT ctid AS place, * FROM dhara_limit_key
 #: come from the same snapshot.
 _READ_KEYS = FrequentStatement(f"""/* dhara:room */
 WITH known AS MATERIALIZED (
-    SELECT asked.key, stamp, tokens, counted_at, throttled_until, {STORED_HOLDERS} AS holders
+    SELECT asked.key, stamp, tokens, counted_at, throttled_until, holders
     FROM unnest(%(asked)s::text[]) AS asked(key) LEFT JOIN LATERAL ({KEY_ROW}) AS known ON true
 ),
 counting AS MATERIALIZED (SELECT overrides, {MUST_SCAN} AS must_scan FROM ({OVERRIDES}) AS found(overrides))
-SELECT extract(epoch FROM statement_timestamp())::float8, overrides, {STORES_HOLDERS}, must_scan, {HOLDERS_AS_TEXT},
+SELECT extract(epoch FROM statement_timestamp())::float8, overrides, must_scan, {HOLDERS_AS_TEXT},
        (SELECT json_object_agg(key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
                                                      date_part('epoch', throttled_until)))
         FROM known WHERE stamp IS NOT NULL)::text
@@ -187,6 +185,7 @@ class Capacities(dict[str, KeyCapacity]):
             "asked": array([*{*names, *names.values()}]),
         }
         self._last_scan = last_scan or LastScan()
+        self._creates_keys = last_scan is not None
         rows, new_stamps = self._read(execute, {key: rules[name] for key, name in names.items()})
         #: The pause of the task function itself, or None if it is not paused.
         self.pause: Pause | None = None
@@ -206,10 +205,8 @@ class Capacities(dict[str, KeyCapacity]):
         """
         started_at, stamp, last_scan = monotonic(), uuid4(), self._last_scan
         counted_keys = [key for key, rule in rules.items() if rule.counts_slots]
-        # The flag stays unset if the statement fails, because the cause may be that a migration was reversed.
-        creates_keys, last_scan.is_migrated = last_scan.is_migrated, False
-        [[self._now, self._overrides, last_scan.is_migrated, has_scanned, holders, rows]] = execute(
-            _READ_AND_CREATE_KEYS if creates_keys else _READ_KEYS,
+        [[self._now, self._overrides, has_scanned, holders, rows]] = execute(
+            _READ_AND_CREATE_KEYS if self._creates_keys else _READ_KEYS,
             {
                 **self._query_parameters,
                 **last_scan.parameters(counted_keys),
@@ -220,12 +217,8 @@ class Capacities(dict[str, KeyCapacity]):
         self._holders = parse_holders(holders)
         if has_scanned:
             last_scan.record(self._holders, started_at)
-        new_stamps = dict.fromkeys(counted_keys, str(stamp)) if creates_keys and not has_scanned else {}
+        new_stamps = dict.fromkeys(counted_keys, str(stamp)) if self._creates_keys and not has_scanned else {}
         return json.loads(rows or "{}"), new_stamps
-
-    @property
-    def is_migrated(self) -> bool:
-        return self._last_scan.is_migrated
 
     def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:
         numbers, pauses = {}, {}

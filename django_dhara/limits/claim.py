@@ -47,9 +47,6 @@ _FROM_POSITION = f"{IN_LINE} AND {_IN_KEY_GROUP} AND (run_at, id) >= (share.line
 _SMALL_PAYLOAD = """CASE WHEN task.metadata IS NULL AND task.checkpoint IS NULL AND task.failures + task.lost = 0
         AND pg_column_size(task.payload) <= least(%(payload_bytes)s::int, 1000)
     THEN CASE WHEN octet_length(task.payload::text) <= %(payload_bytes)s::int THEN task.payload::text END END"""
-_STORE_HOLDERS = f""",
-        holders = CASE WHEN length(used.holders) <= {16 * MAX_HOLDERS}
-                       THEN uuid_send(%(new_stamp)s) || used.holders END"""
 
 #: The statement below consists of these CTEs:
 #: - `locked`: the keys that have not changed since they were read. If a row changes during the statement, the lock
@@ -118,7 +115,9 @@ used AS MATERIALIZED (
 stamped AS (
     UPDATE dhara_limit_key AS known
     SET stamp = %(new_stamp)s, tokens = {TOKENS} - count, counted_at = statement_timestamp(),
-        kept_until = {KEPT_UNTIL}{_STORE_HOLDERS}
+        kept_until = {KEPT_UNTIL},
+        holders = CASE WHEN length(used.holders) <= {16 * MAX_HOLDERS}
+                       THEN uuid_send(%(new_stamp)s) || used.holders END
     FROM used WHERE known.ctid = used.place
 ),
 claimed AS ({start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD, can_expire=CAN_EXPIRE)}),
@@ -170,7 +169,7 @@ def claim_limited(
         fifo: where to start searching for the oldest task of each `fifo` key. It is updated too.
     """
     starts = starts or LineStarts()
-    fifo = fifo if fifo and rooms.is_migrated else FifoPositions()
+    fifo = fifo or FifoPositions()
     used_keys = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used_keys)
     parameters = {
@@ -180,7 +179,7 @@ def claim_limited(
         **_line_parameters(shares, rooms, starts, fifo),
         "lease": terms.lease_seconds,
     }
-    rows = execute(_CLAIM if rooms.is_migrated else _CLAIM.replace(_STORE_HOLDERS, ""), parameters)
+    rows = execute(_CLAIM, parameters)
     [(missed, remaining, oldest, latest_start)] = [json.loads(row[0]) for row in rows if row[0]]
     starts.record_claim(shares.keys() - missed, {line: Position(*start) for line, *start in remaining}, latest_start)
     for line, *position in oldest:

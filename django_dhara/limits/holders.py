@@ -13,7 +13,6 @@ from math import inf
 from time import monotonic
 from typing import Any
 
-from django_dhara.database.schema import optional_column
 from django_dhara.database.sql import array
 from django_dhara.limits.keys import split_line
 from django_dhara.models import LIMITED
@@ -29,11 +28,6 @@ SCAN_SECONDS = 60.0
 SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
-#: The column `holders` of the `dhara_limit_key` row aliased as `known`, or NULL if the table does not have it yet.
-STORED_HOLDERS = f"{optional_column('known', 'holders')}::bytea"
-#: Whether migration 0019 has been applied.
-STORES_HOLDERS = f"""pg_typeof((SELECT {optional_column("known", "holders")} FROM dhara_limit_key AS known WHERE false))
-                     = 'bytea'::regtype"""
 
 #: Whether the lists in the keys' rows (the CTE `known`) may be incomplete. A key without a row has not been claimed
 #: since the worker's last scan, so it can only have holders if that scan saw some. A limit that has no number in the
@@ -65,8 +59,6 @@ class LastScan:
     """The keys that had holders when a worker last scanned all running tasks."""
 
     def __init__(self) -> None:
-        #: Whether the last read found the column `holders`, and so also the index `dhara_task_rejoined`.
-        self.is_migrated = False
         self._held_keys: Collection[str] = ()
         self._valid_until = -inf
 

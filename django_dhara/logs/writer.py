@@ -22,7 +22,6 @@ from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.logs import store
 from django_dhara.logs.lines import Line, LogBuffer
-from django_dhara.pruning.cleanup import LOGS
 from django_dhara.states import Completed, HandedBack, Snoozed
 from django_dhara.telemetry import log_lines
 
@@ -163,9 +162,6 @@ def _to_entry(run: Run, *, is_complete: bool) -> store.Entry:
 
 def _store(execute: Execute, worker: UUID, entries: list[store.Entry]) -> None:
     """Write the entries, or drop them if a retry cannot help."""
-    if not LOGS.exists(execute):
-        log_lines.LOGS_DROPPED.log_throttled("table", reason="their table does not exist yet; run `manage.py migrate`")
-        return
     try:
         store.store(execute, worker, entries)
     except UNSTORABLE_ERRORS as error:

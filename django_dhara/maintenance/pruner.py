@@ -9,7 +9,6 @@ from time import monotonic
 
 from django_dhara import stats
 from django_dhara.conf import Options
-from django_dhara.database.schema import KnownTables
 from django_dhara.database.sql import Execute
 from django_dhara.maintenance.retention import Scan, ScanPlanner
 from django_dhara.pruning import old_tasks
@@ -42,11 +41,10 @@ class Pruner:
         #: stop before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
-        self._tables = KnownTables()
 
     def tick(self, execute: Execute) -> None:
         """Delete one batch. If more rows remain, schedule the next batch soon."""
-        if self._tables.run(self._jobs[0], execute) < self.BATCH:
+        if self._jobs[0](execute) < self.BATCH:
             self._unfinished = [job for job in self._unfinished if job is not self._jobs[0]]
             self._jobs.append(self._jobs.pop(0))
             self.due_at = monotonic() + self._pause
@@ -165,7 +163,6 @@ def prune_records(execute: Execute) -> int:
     return int(count)
 
 
-_HAS_BULK_CHANGES = "/* dhara:has_bulk_changes */ SELECT to_regclass('dhara_bulk_change') IS NOT NULL"
 _PRUNE_BULK_CHANGES = f"""/* dhara:prune_bulk_changes */
 WITH gone AS (
     DELETE FROM dhara_bulk_change WHERE id = ANY (ARRAY(
@@ -183,12 +180,8 @@ def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     """Delete one batch of bulk changes and return the count.
 
     After its last step, a bulk change is kept for the longest retention period of finished tasks, and for at least a
-    day. This protects a change that is still running, or whose result is about to be read. Does nothing until migration
-    0003 has created the table.
+    day. This protects a change that is still running, or whose result is about to be read.
     """
-    [[exists]] = execute(_HAS_BULK_CHANGES, {})
-    if not exists:
-        return 0
     max_retention = max(seconds for _state, seconds in get_retention_periods(options))
     [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": max_retention, "limit": Pruner.BATCH})
     return int(count)
@@ -205,14 +198,7 @@ SELECT count(*) FROM gone
 """
 
 
-def _has_table(execute: Execute, table: str) -> bool:
-    """Return whether the table exists. Its migration may not be applied yet."""
-    return bool(execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})[0][0])
-
-
 def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
-    if not _has_table(execute, table):
-        return 0
     [[count]] = execute(_PRUNE_BY_TIME.format(table=table, key=key, time=time), {"limit": Pruner.BATCH})
     return int(count)
 
@@ -224,7 +210,7 @@ def prune_events(execute: Execute) -> int:
 
 def prune_keys(execute: Execute) -> int:
     """Delete a batch of unique-task keys and a batch of their start records. Return the larger count."""
-    keys = unique_keys.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
+    keys = unique_keys.prune(execute, limit=Pruner.BATCH)
     return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
 
 

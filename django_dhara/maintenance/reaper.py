@@ -8,11 +8,7 @@ from time import monotonic
 from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
-
-_CHECK_REAPER_TABLE = """/* dhara:reaper */
-SELECT extract(epoch FROM statement_timestamp())::float8, to_regclass('dhara_reaper') IS NOT NULL
-"""
+from django_dhara.lifecycle import RescuedTask
 
 
 class Reaper:
@@ -48,7 +44,6 @@ class Reaper:
         #: startup also counts as an outage.
         self._last_contact = monotonic()
         self._grace_ends = self._sweep_at = 0.0
-        self._has_table = False
         #: The time at which a rescue statement expires, by the database's clock, as a Unix timestamp.
         self._rescue_expires_at = 0.0
         #: Set when the server runs out of disk space, memory or connections. The reaper then renews expired leases
@@ -80,30 +75,18 @@ class Reaper:
     def _record_contact(self, execute: Execute) -> bool:
         """Record that the database is reachable, and return whether any lease has expired."""
         gap = monotonic() - self._last_contact
-        contact = self._check_in(execute)
+        contact = lifecycle.check_in_reaper(
+            execute,
+            self._alias,
+            self._backend,
+            lease_seconds=self._options.lease_seconds,
+            longest_gap=self._longest_gap,
+        )
         self._rescue_expires_at = contact.now + self._longest_gap
         grace = self._options.lease_seconds if gap > self._longest_gap else contact.grace_seconds
         self._last_contact = monotonic()
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
-
-    def _check_in(self, execute: Execute) -> ReaperCheckIn:
-        """Store the time at which a reaper last contacted the database.
-
-        Until migration 0005 is applied, there is no table to store this in. Even so, `rescue` waits for a grace period
-        after a server restart.
-        """
-        if not self._has_table:
-            [[now, has_table]] = execute(_CHECK_REAPER_TABLE, {})
-            if not has_table:
-                return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
-        lease, gap = self._options.lease_seconds, self._longest_gap
-        # Clear the flag during the call. If the call fails, the table is checked again next time, since its migration
-        # may have been reversed.
-        self._has_table = False
-        contact = lifecycle.check_in_reaper(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
-        self._has_table = True
-        return contact
 
     def on_shortage(self) -> None:
         self._extend_leases_until = monotonic() + self._options.lease_seconds

@@ -12,7 +12,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.pruning import prune_cursor, retention
 from django_dhara.pruning.old_tasks import prune_batch
 from django_dhara.pruning.remove import RemovalResult
-from django_dhara.pruning.retention import GRACE_SECONDS, UNINDEXED_SECONDS, Section
+from django_dhara.pruning.retention import GRACE_SECONDS, Section
 from django_dhara.states import State
 
 #: One scan of the pruner, as a pair: a function that prunes one batch, and the `since` value for its first call. The
@@ -24,12 +24,11 @@ class ScanPlanner:
     """Plans the scans that find prunable tasks in the given final state.
 
     Args:
-        is_worker: False for the `dhara_prune` command, which allows no grace period for callers of `wait()` and may
-            scan the whole table.
+        is_worker: False for the `dhara_prune` command, which allows no grace period for callers of `wait()`.
     """
 
     def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool):
-        self._backend, self._state, self._seconds, self._is_worker = backend, state, seconds, is_worker
+        self._backend, self._state, self._seconds = backend, state, seconds
         self.grace_seconds = GRACE_SECONDS if is_worker else 0.0
         keyed_seconds = options.retain_keyed_seconds
         self._sections = retention.keep_sections(backend, state, older_than=seconds, keyed_older_than=keyed_seconds)
@@ -42,19 +41,16 @@ class ScanPlanner:
 
         An empty list means that the pruner's cursor was advanced. The caller should then call this method again.
         """
-        has_index = retention.has_index(execute)
-        newer_than = UNINDEXED_SECONDS if self._is_worker and not has_index else inf
         sections = [
-            section._replace(older_than=max(section.older_than, self.grace_seconds), newer_than=newer_than)
-            for section in self._sections
+            section._replace(older_than=max(section.older_than, self.grace_seconds)) for section in self._sections
         ]
         scans: list[Scan] = [
             (partial(retention.prune_batch, section=section), -inf)
             for section in sections
             if retention.has_tasks(execute, section)
         ]
-        if not (scans and has_index):
-            return [*scans, (self._prune, -inf)]
+        if not scans:
+            return [(self._prune, -inf)]
         cursor = prune_cursor.read(execute, self._backend, self._state)
         if prune_cursor.advance(execute, self._backend, self._state, cursor, older_than=self._seconds):
             return []
@@ -76,7 +72,7 @@ class Eraser:
     def __init__(self, backend: str, options: Options) -> None:
         self._backend, self._pause = backend, options.sweep_seconds
         self.due_at = monotonic() + self._pause
-        self._has_index, self._since = False, -inf
+        self._since = -inf
 
     def tick(self, execute: Execute) -> None:
         """Erase one batch.
@@ -100,10 +96,7 @@ class Eraser:
 
     def _erase(self, execute: Execute, older_than: float) -> bool:
         """Erase one batch, and return whether there may be more."""
-        self._has_index = self._has_index or retention.has_index(execute)
-        section = Section(
-            self._backend, State.COMPLETED, "erase", older_than, inf if self._has_index else UNINDEXED_SECONDS
-        )
+        section = Section(self._backend, State.COMPLETED, "erase", older_than)
         _, since = retention.erase_batch(execute, section, limit=self.BATCH, since=self._since)
         self._since = -inf if since is None else since
         return since is not None

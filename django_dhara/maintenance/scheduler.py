@@ -34,8 +34,6 @@ SCHEDULE_POLL_SECONDS = 10.0
 LOCKED_SECONDS = 0.5
 #: How long to wait before checking again whether another thread has computed a schedule's limit keys.
 COMPUTING_SECONDS = 0.05
-#: How often to check whether the schedule tables exist, until migration 0007 has created them.
-NO_TABLE_SECONDS = 60.0
 
 
 class Scheduler:
@@ -59,8 +57,8 @@ class Scheduler:
 
     def tick(self, execute: Execute) -> None:
         """Enqueue the tasks for one batch of due schedules. If more are due, the next batch follows immediately."""
-        if not self._has_declared and not self._save_declared_schedules(execute):
-            return
+        if not self._has_declared:
+            self._save_declared_schedules(execute)
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
         now, due_at = tick.next_due_time(execute, self._backend.alias, self._unknown)
         wait = SCHEDULE_POLL_SECONDS if due_at is None else (due_at - now).total_seconds()
@@ -74,17 +72,13 @@ class Scheduler:
             renames.apply_renames(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
-    def _save_declared_schedules(self, execute: Execute) -> bool:
-        if not tick.has_table(execute):
-            self.due_at = monotonic() + NO_TABLE_SECONDS
-            return False
+    def _save_declared_schedules(self, execute: Execute) -> None:
         try:
             define.write_declared(execute, self._backend.alias)
         except DharaError as error:
             log_lines.SCHEDULE_REFUSED.log(reason=error)
         zone_change.move_slots(execute, self._backend.alias)
         self._has_declared = True
-        return True
 
     def _enqueue_due_slots(self, execute: Execute, now: datetime) -> float:
         """Enqueue the tasks for one batch of due schedules, and return the seconds until the next attempt."""

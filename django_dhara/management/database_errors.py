@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, Error, InterfaceError, OperationalError, connections
 
-from django_dhara.database.sql import NOT_MIGRATED
+from django_dhara.database.sql import is_not_migrated
 from django_dhara.telemetry.log_lines import one_line
 
 #: SQLSTATE for missing privileges.
@@ -37,7 +37,7 @@ def as_command_errors(alias: str = "") -> Iterator[None]:
 def _format_error(error: Error, alias: str = "") -> str:
     state = getattr(error.__cause__, "sqlstate", None) or ""
     database, reason = f"DATABASES[{alias or _failed_alias()!r}]", _error_reason(error)
-    if state in NOT_MIGRATED:
+    if is_not_migrated(error):
         return f"{database} is not fully migrated ({reason}): run `manage.py migrate` or `dhara_migrate`."
     if state == NOT_ALLOWED:
         return f"{database} denied access: {reason}. Grant the missing privilege, or connect as a different USER."

@@ -13,12 +13,6 @@ from django.utils.translation import gettext_lazy as _
 from django_dhara.models.bounds import readable
 
 
-class ScheduleManager(models.Manager["Schedule"]):
-    def get_queryset(self) -> models.QuerySet[Schedule]:
-        """Defer `by_api`, so that queries also work on the previous release's table, which lacks that column."""
-        return super().get_queryset().defer("by_api")
-
-
 class Schedule(models.Model):
     """A function call that is enqueued on a recurring schedule."""
 
@@ -72,8 +66,6 @@ class Schedule(models.Model):
     skipped = models.IntegerField(
         db_default=0, help_text="The number of consecutive runs skipped because the previous task had not finished."
     )
-
-    objects = ScheduleManager()
 
     class Meta:
         db_table = "dhara_schedule"

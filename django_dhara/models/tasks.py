@@ -38,9 +38,6 @@ REJOINED = (
 #: With `state = 'DEAD'`, the raw SQL equivalent of `dead_letters()`.
 IS_UNRESOLVED = f"starts_with(error_fingerprint, '{RESOLVED}') IS NOT TRUE"
 
-#: Columns that were added by later migrations, and so may not exist yet during an upgrade.
-NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
-
 
 class TaskQuerySet(models.QuerySet["Task"]):
     """The task filters that the worker, the admin and the API share."""
@@ -120,10 +117,6 @@ class TaskManager(_Manager["Task"]):
         # The docs use this method, and pyright cannot infer the methods that `from_queryset()` adds.
 
         def cancelable(self) -> TaskQuerySet: ...
-
-    def get_queryset(self) -> TaskQuerySet:
-        """Defer `NEW_COLUMNS`, so that queries work before those columns exist. Use `defer(None)` to load them."""
-        return super().get_queryset().defer(*NEW_COLUMNS)
 
 
 class Task(models.Model):

@@ -19,7 +19,6 @@ from django.db.models.functions import Now
 
 from django_dhara import search
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import TooSlow
 from django_dhara.flows.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
@@ -108,7 +107,7 @@ def _advance(
     for ids, cursor in _next_batches(alias, change, batch):
         if ids:
             tally = tasks.change(cast("tasks.Verb", change.verb), ids, database=alias, **change.arguments)
-            if (revived_ids := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
+            if revived_ids := tally.changed.get("revived"):
                 # Tasks are processed newest first, so an earlier batch may already have revived tasks that depend on
                 # the tasks in this batch.
                 wait_for_revived(sql.on(alias), revived_ids, since=change.created_at)

@@ -22,7 +22,6 @@ from django_dhara.access.stored_call import OMITTED, InvalidEdit, StoredCall, ar
 from django_dhara.commands.definition import check_input
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.encoding import calls, payload, private, rare_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.enqueue.rows import build_row
@@ -149,14 +148,12 @@ def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], b
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
     values |= {path.KEY: {str(row.pk): note}} if note else {}
     text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
-    columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField())}
+    columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField()), "line": new_row.line}
     if options:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}
-    if supports_held_tasks(sql.on(database)):
-        columns["line"] = new_row.line
-        _release_results(database, row.pk, new_row.encoded.text)
-        if changed:  # a new call with the old arguments must not count as a duplicate of this task
-            UniqueKey.objects.using(database).filter(task_id=row.pk).exclude(key=new_row.twin_key or b"").delete()
+    _release_results(database, row.pk, new_row.encoded.text)
+    if changed:  # a new call with the old arguments must not count as a duplicate of this task
+        UniqueKey.objects.using(database).filter(task_id=row.pk).exclude(key=new_row.twin_key or b"").delete()
     Task.objects.using(database).filter(pk=row.pk).update(**columns)
 
 

@@ -16,7 +16,6 @@ from django.db.models import Case, F, FloatField, Func, QuerySet, TextChoices, V
 from django.db.models.functions import Greatest, Now
 
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import wake_at_commit
@@ -222,4 +221,4 @@ def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: boo
     """
     parameters = {"backend": backend, "queue": queue, "workers": workers}
     [[is_in_use]] = execute(_QUEUE_IN_USE, parameters)
-    return bool(is_in_use or (supports_held_tasks(execute) and execute(_HAS_TASK_IN_LINE, parameters)))
+    return bool(is_in_use or execute(_HAS_TASK_IN_LINE, parameters))

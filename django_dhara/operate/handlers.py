@@ -16,7 +16,6 @@ from uuid import UUID
 from django_dhara import search
 from django_dhara.database import sql
 from django_dhara.database.link_sql import COMPLETED, NEWEST_CHILD, is_child_of
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows.wait_again import RELEASED_WHEN
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.models import Task
@@ -116,7 +115,7 @@ ORDER BY has_started DESC, task.id LIMIT %(limit)s
 def failure_handlers(database: str, ids: Sequence[UUID]) -> FailureHandlers:
     """Return the failure handlers of these tasks that have run, are running or are about to run."""
     execute = sql.on(database)
-    if not ids or not supports_held_tasks(execute):
+    if not ids:
         return FailureHandlers()
     parameters = {
         "id": sql.array(ids[:MAX_CHECKED]),

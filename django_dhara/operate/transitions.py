@@ -12,17 +12,15 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.link_sql import RELINK, REOPEN
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.rare_options import RUN_NOW, with_option_sql
 from django_dhara.flows.copies import take_places
 from django_dhara.flows.wait_again import wait_for_revived
-from django_dhara.flows.waits import has_table
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.models.tasks import IS_UNRESOLVED
-from django_dhara.pruning.remove import IS_REMOVABLE, remove
+from django_dhara.pruning.remove import IS_REMOVABLE, remove_tasks
 from django_dhara.states import EXPECTED, RESOLVED
 
 #: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
@@ -81,16 +79,19 @@ FROM changed
 #: Selects the tasks that `_CANCEL` has canceled immediately, which excludes running tasks.
 _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
+_WAITING_STATE = "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END"
+
 #: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
 _REVIVE = f"""/* dhara:revive */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
     ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-){{reopen}}
+){REOPEN}
 UPDATE dhara_task AS task
-SET state = {{waiting_state}}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
+SET state = {_WAITING_STATE}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
-    error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''){{reset}}
+    error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''),
+    expires_at = NULL, reason = NULL
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """
@@ -177,30 +178,20 @@ WITH held AS MATERIALIZED (
 ),
 copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
-                        timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
+                        timeout, metadata, parent_id, enqueued_at, run_at, state, line, awaits)
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {COPY_KEY.format(task="held")},
-       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(){{stall_mark}},
-       {{waiting_state}}{{waits_for}}
+       max_attempts, timeout, metadata, held.id, statement_timestamp(),
+       statement_timestamp() + {stall_mark_sql("statement_timestamp()")},
+       {_WAITING_STATE}, line, awaits
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id, parent_id, backend, queue
-){{relink}}
+){RELINK}
 SELECT parent_id, 'copied', backend, queue FROM copied
 """
 HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {COPY_KEY.format(task="dhara_task")})"""
-
-#: The SQL fragments for schemas that support held tasks. `_WITHOUT_HELD` has the equivalents for older schemas.
-_WITH_HELD = {
-    "waiting_state": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
-    "waits_for": ", line, awaits",
-    "reset": ", expires_at = NULL, reason = NULL",
-    "stall_mark": f" + {stall_mark_sql('statement_timestamp()')}",
-    "relink": RELINK,
-    "reopen": REOPEN,
-}
-_WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waiting_state": "'PENDING'"}
 
 
 def cancel(execute: Execute, id_: UUID) -> CancelAnswer | None:
@@ -247,7 +238,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     tally = _apply_change(execute, _REVIVE, ids, "state IN ('DEAD', 'CANCELED')", wait=wait)
     tally.resolved = len(resolved_ids.intersection(revived_ids := tally.changed.get("revived", ())))
     take_places(execute, revived_ids)
-    if len(revived_ids) > 1 and supports_held_tasks(execute):
+    if len(revived_ids) > 1:
         wait_for_revived(execute, revived_ids)
     return tally
 
@@ -261,8 +252,6 @@ def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) ->
 
 def skip_sleep_all(execute: Execute, ids: Sequence[UUID], *, step: str, wait: bool = False) -> Tally:
     """End the sleep named `step` of unfinished tasks, and make them due. See `cancel_all` for `wait`."""
-    if not has_table(execute):
-        return Tally({}, refused=len(ids))
     return _apply_change(execute, _SKIP_SLEEP, ids, _SLEEPS, wait=wait, step=step)
 
 
@@ -294,15 +283,13 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
     A DEAD task that is still needed is "discarded": its row is kept, but other tasks stop waiting for it to succeed.
     """
-    has_links, candidate_ids = supports_held_tasks(execute), set(ids)
-    deletable_condition = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
+    candidate_ids = set(ids)
+    deletable_condition = f"{_IS_FINISHED} AND {IS_REMOVABLE}"
     lock_query = _TO_DELETE.format(applies=deletable_condition, skip_locked="" if wait else "SKIP LOCKED")
-    deleted_ids, discarded_ids, *_ = remove(
-        execute, "delete", lock_query, {"id": list(candidate_ids)}, has_links=has_links
-    )
+    deleted_ids, discarded_ids, *_ = remove_tasks(execute, "delete", lock_query, {"id": list(candidate_ids)})
     # Try the remaining tasks again, since they may have been needed only by tasks that were just deleted.
     if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):
-        second_pass = remove(execute, "delete", lock_query, {"id": list(kept_ids)}, has_links=has_links)
+        second_pass = remove_tasks(execute, "delete", lock_query, {"id": list(kept_ids)})
         deleted_ids, discarded_ids = (
             deleted_ids + second_pass.deleted,
             list({*discarded_ids, *second_pass.discarded}.difference(second_pass.deleted)),
@@ -342,10 +329,7 @@ def _apply_change(
     tally = Tally({})
     changed_ids = set()
     parameters = {"id": ids, **extra_parameters}
-    fragments = _WITH_HELD if statement in (_REVIVE, _COPY) and supports_held_tasks(execute) else _WITHOUT_HELD
-    statement = statement.format(
-        skip_locked="" if wait else "SKIP LOCKED", followers_cte=FOLLOWERS_PLACEHOLDER, **fragments
-    )
+    statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", followers_cte=FOLLOWERS_PLACEHOLDER)
     statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)
     for id_, action, backend, queue in rows:
@@ -354,7 +338,7 @@ def _apply_change(
         if queue is not None:
             tally.wake.add((backend, queue))
     if unchanged_ids := [id_ for id_ in ids if id_ not in changed_ids]:
-        _count_unchanged(execute, tally, applies.format(**fragments), {**parameters, "id": unchanged_ids})
+        _count_unchanged(execute, tally, applies, {**parameters, "id": unchanged_ids})
     return tally
 
 

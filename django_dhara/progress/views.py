@@ -18,6 +18,7 @@ from django.template.loader import render_to_string
 from django.utils import translation
 from django.utils.cache import add_never_cache_headers, patch_vary_headers
 
+from django_dhara.database.schema import asks_to_migrate
 from django_dhara.progress.links import read_grant
 from django_dhara.progress.reports import Report
 
@@ -35,6 +36,7 @@ def _render_page(request: HttpRequest, context: dict[str, Any]) -> HttpResponse:
     return render(request, "dhara/progress_page.html", context)
 
 
+@asks_to_migrate
 def serve(request: HttpRequest, token: str, render_page: PageRenderer = _render_page) -> HttpResponse:
     """Return the progress that a token grants access to, in the format that the request asks for."""
     with translation.override(_language(request)):

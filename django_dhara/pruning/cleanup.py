@@ -37,17 +37,13 @@ FROM owner WHERE id IS NOT NULL LIMIT %(limit)s
 
 
 class TaskTable(NamedTuple):
-    """The table `dhara_<noun>`, whose rows belong to tasks. The schema of the previous release does not have it."""
+    """The table `dhara_<noun>`, whose rows belong to tasks."""
 
     noun: str
 
-    def exists(self, execute: Execute) -> bool:
-        statement = f"/* dhara:has_{self.noun}s */ SELECT to_regclass('dhara_{self.noun}') IS NOT NULL"
-        return bool(execute(statement, {})[0][0])
-
     def delete(self, execute: Execute, ids: Sequence[UUID]) -> bool:
         """Delete one batch of these tasks' rows, and return whether more may remain."""
-        if not (ids and self.exists(execute)):
+        if not ids:
             return False
         return bool(execute(_DELETE.format(noun=self.noun), {"id": array(ids)})[0][0] >= BATCH)
 
@@ -79,7 +75,7 @@ class Orphans:
 
     def __call__(self, execute: Execute) -> int:
         statement, parameters = _OWNERS.format(noun=self._table.noun), {"after": self._after, "limit": self._batch}
-        rows = execute(statement, parameters) if self._table.exists(execute) else []
+        rows = execute(statement, parameters)
         orphans = [id_ for id_, is_orphan in rows if is_orphan]
         if self._table.delete(execute, orphans):
             return self._batch

@@ -7,12 +7,11 @@ from math import inf
 from typing import Any
 
 from django_dhara.database.link_sql import IS_NEEDED
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, compile_queryset, condition, text
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.pruning.pins import IS_PINNED
-from django_dhara.pruning.remove import IS_REMOVABLE, RemovalResult, remove
+from django_dhara.pruning.remove import IS_REMOVABLE, RemovalResult, remove_tasks
 from django_dhara.pruning.retention import IS_PAST_KEEP, count_unneeded, keep_sections
 from django_dhara.states import State
 
@@ -58,17 +57,15 @@ def prune_batch(
         among: consider only the tasks with these ids.
     """
     parameters = {**_retention_parameters(backend, older_than, keyed_older_than), "limit": limit, "since": since}
-    has_links = supports_held_tasks(execute)
-    lock_query = _lock_prunable_sql(alias, state, has_links=has_links, by_id=among is not None)
-    return remove(execute, "prune", lock_query, {**parameters, "id": among}, has_links=has_links)
+    lock_query = _lock_prunable_sql(alias, state, by_id=among is not None)
+    return remove_tasks(execute, "prune", lock_query, {**parameters, "id": among})
 
 
 def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
     """Count the tasks that pruning would delete now, including tasks with the `keep` option."""
-    is_unneeded = f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
-    expired_tasks = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND {is_unneeded}")
+    expired_tasks = _tasks_past_retention(state, f"{KEEP_SECONDS} IS NULL AND NOT {IS_NEEDED}")
     statement = f"SELECT count(*) FROM ({compile_queryset(expired_tasks.values_list('id'), alias)}) AS expired"
     [[count]] = execute(statement, _retention_parameters(backend, older_than, keyed_older_than))
     sections = keep_sections(backend, state, older_than=older_than, keyed_older_than=keyed_older_than)
@@ -80,13 +77,13 @@ def _retention_parameters(backend: str, older_than: float, keyed_older_than: flo
 
 
 @cache
-def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True, by_id: bool = False) -> str:
+def _lock_prunable_sql(alias: str, state: State, *, by_id: bool = False) -> str:
     """Return SQL that locks the tasks to prune.
 
     Tasks protected from deletion by `pins.py` are filtered out before the LIMIT. Otherwise they could fill every batch,
     and nothing would be pruned.
     """
-    expired_tasks = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    expired_tasks = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}")
     if by_id:  # adding 0 stops the planner from sorting with the index of finished tasks
         expired_tasks = expired_tasks.filter(condition("id = ANY (%(id)s::uuid[])")).order_by(
             text("finished_at + interval '0'")

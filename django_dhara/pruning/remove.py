@@ -53,20 +53,22 @@ WITH held AS MATERIALIZED (
         SELECT id, state FROM dhara_task WHERE id = given.id AND xmax::text = given.locker
         FOR UPDATE SKIP LOCKED) AS task
 )"""
-_LOCK_IF_UNCHANGED = LOCK_IF_UNCHANGED.format(verb="remove")
-#: Attempts are deleted explicitly, because they have no foreign key that would cascade.
-_DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
-history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
 
 #: A task is only deleted together with all its links, since nothing would delete leftover links later. If a link is
-#: locked or has changed since the snapshot, the task is kept for now.
-_REMOVE = f"""{_LOCK_IF_UNCHANGED},
+#: locked or has changed since the snapshot, the task is kept for now. Attempts are deleted explicitly, because they
+#: have no foreign key that would cascade.
+_REMOVE = f"""{LOCK_IF_UNCHANGED.format(verb="remove")},
 unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
 own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),
 locked AS MATERIALIZED (
     SELECT ctid AS place FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own)) FOR UPDATE SKIP LOCKED
 ),
-{_DELETE.format("SELECT id FROM unneeded EXCEPT SELECT id FROM own WHERE place NOT IN (SELECT place FROM locked)")}
+deleted AS (
+    DELETE FROM dhara_task WHERE id = ANY (ARRAY(
+        SELECT id FROM unneeded EXCEPT SELECT id FROM own WHERE place NOT IN (SELECT place FROM locked)))
+    RETURNING id
+),
+history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))
 {UNLINK},
 discarded AS (
     UPDATE dhara_task SET reason = '{DISCARDED}'
@@ -75,24 +77,20 @@ discarded AS (
 )
 SELECT id, true FROM deleted UNION ALL SELECT id, false FROM discarded
 """
-_REMOVE_WITHOUT_LINKS = f"{_LOCK_IF_UNCHANGED}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
 
 
-def remove(
-    execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool
-) -> RemovalResult:
+def remove_tasks(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> RemovalResult:
     """Delete finished tasks with their attempts, links, steps and logs, unless other tasks need them.
 
     Args:
         verb: the name of the statement in the server's log.
         locked: a query that returns the `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
-        has_links: whether the table `dhara_link` exists. The first release's schema does not have it.
     """
     lock_parameters, finish_times = lock(execute, verb, locked, parameters)
     if not finish_times:
         return RemovalResult([], [])
     resolve_originals(execute, lock_parameters["id"])
-    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, lock_parameters)
+    rows = execute(_REMOVE, lock_parameters)
     deleted_ids, discarded_ids = (
         [id_ for id_, is_deleted in rows if is_deleted],
         [id_ for id_, is_deleted in rows if not is_deleted],

@@ -12,22 +12,18 @@ from math import inf
 from typing import Any, NamedTuple
 
 from django_dhara.database.link_sql import IS_NEEDED, OPEN, has_link
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.pruning.cleanup import delete_steps_and_logs
 from django_dhara.pruning.pins import IS_PINNED
-from django_dhara.pruning.remove import IS_REMOVABLE, LOCK_IF_UNCHANGED, RemovalResult, lock, remove
+from django_dhara.pruning.remove import IS_REMOVABLE, LOCK_IF_UNCHANGED, RemovalResult, lock, remove_tasks
 from django_dhara.states import ERASED, State
 
 #: Workers wait this many seconds after a task finishes before they erase or delete it, so that a caller in `wait()` can
 #: still read the result.
 GRACE_SECONDS = 2.0
-#: Until the index `dhara_task_retention` exists, finding these tasks requires reading all other finished tasks too. To
-#: limit the cost, workers only check tasks that finished within this many seconds.
-UNINDEXED_SECONDS = 120.0
 
 #: SQL condition: the task has no `keep` option, or its `keep` period has ended.
 IS_PAST_KEEP = f"({KEEP_SECONDS} IS NULL OR {KEPT_UNTIL} < timezone('UTC', statement_timestamp()))"
@@ -86,12 +82,6 @@ def keep_sections(backend: str, state: State, *, older_than: float, keyed_older_
     return [Section(backend, state, "keep", minimum), Section(backend, state, "keyed", max(minimum, keyed_older_than))]
 
 
-def has_index(execute: Execute) -> bool:
-    """Return whether the retention index has been built. This checks for a table that is created after the index."""
-    [[exists]] = execute("/* dhara:has_prune_cursor */ SELECT to_regclass('dhara_prune_cursor') IS NOT NULL", {})
-    return bool(exists)
-
-
 def has_tasks(execute: Execute, section: Section) -> bool:
     """Return whether the section contains any tasks. This check is much cheaper than trying to delete or erase them."""
     statement = f"/* dhara:own_retention */ SELECT true FROM dhara_task WHERE {section.membership}"
@@ -100,7 +90,7 @@ def has_tasks(execute: Execute, section: Section) -> bool:
 
 def count_unneeded(execute: Execute, section: Section) -> int:
     """Count the tasks that `prune_batch` or `erase_batch` would change without a limit."""
-    unneeded_condition = f"{_PARTS_HAVE_ENDED} AND NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true"
+    unneeded_condition = f"{_PARTS_HAVE_ENDED} AND NOT {IS_NEEDED}"
     statement = f"SELECT count(*) FROM dhara_task WHERE {section.condition} AND {unneeded_condition}"
     return int(execute(statement, section.parameters)[0][0])
 
@@ -120,12 +110,9 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
     Args:
         since: the previous batch's `last_ended`, which is the time at which its last task's `keep` period ended.
     """
-    has_links = supports_held_tasks(execute)
-    is_removable = f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND {IS_REMOVABLE}" if has_links else "true"
+    is_removable = f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND {IS_REMOVABLE}"
     lock_query = _lock_sql(section, is_removable)
-    return remove(
-        execute, "prune", lock_query, {**section.parameters, "limit": limit, "since": since}, has_links=has_links
-    )
+    return remove_tasks(execute, "prune", lock_query, {**section.parameters, "limit": limit, "since": since})
 
 
 #: The options that are removed when a task is erased. Removing `erase` also takes the task out of the index's "erase"
@@ -159,7 +146,7 @@ def erase_batch(execute: Execute, section: Section, *, limit: int, since: float 
     Returns:
         The number of erased tasks, and the `since` value for the next batch (None if this was the last batch).
     """
-    if not (has_tasks(execute, section) and supports_held_tasks(execute)):
+    if not has_tasks(execute, section):
         return 0, None
     lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND NOT {IS_NEEDED}")
     lock_parameters, expiry_times = lock(

@@ -2,9 +2,8 @@
 
 Both kinds have the source PROGRAM, so the `by_api` column records the difference.
 
-The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Such a
-row may have come from either the API or `schedules.set()`, so the API is allowed to change it, and a schedule declared
-in code never replaces it.
+The column is NULL in rows that were written before it was added. Such a row may have come from either the API or
+`schedules.set()`, so the API is allowed to change it, and a schedule declared in code never replaces it.
 """
 
 from __future__ import annotations
@@ -15,9 +14,6 @@ from django_dhara.database.sql import Execute
 from django_dhara.schedules.delete import delete_schedules
 from django_dhara.telemetry import log_lines
 
-_HAS_COLUMN = """/* dhara:has_owners */
-SELECT true FROM pg_attribute WHERE attrelid = to_regclass('dhara_schedule') AND attname = 'by_api'
-"""
 _MATCHES_NAMES = "backend = %(backend)s AND name = ANY (%(name)s) AND source = 'PROGRAM'"
 
 #: `schedules.set()` can take over a schedule from the API, but not the other way around.
@@ -28,8 +24,7 @@ UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_MATCHES_NAMES} AND (by_api
 
 def record_owner(execute: Execute, backend: str, names: Sequence[str], *, by_api: bool) -> None:
     """Record whether the HTTP API saved these schedules. Call this in the transaction that saved them."""
-    if execute(_HAS_COLUMN, {}):
-        execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})
+    execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})
 
 
 _IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHERE {_MATCHES_NAMES} AND NOT by_api"
@@ -37,7 +32,7 @@ _IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHE
 
 def is_protected(execute: Execute, backend: str, name: str) -> bool:
     """Return whether this schedule is known to come from `schedules.set()` or an import, rather than the HTTP API."""
-    return bool(execute(_HAS_COLUMN, {}) and execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
+    return bool(execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
 
 
 def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequence[str]) -> None:
@@ -45,6 +40,6 @@ def delete_conflicting_api_schedules(execute: Execute, backend: str, names: Sequ
 
     This prevents API clients from taking a name that the code needs.
     """
-    if names and execute(_HAS_COLUMN, {}):
+    if names:
         for name in delete_schedules(execute, f"by_api AND {_MATCHES_NAMES}", {"backend": backend, "name": [*names]}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

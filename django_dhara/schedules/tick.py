@@ -50,7 +50,6 @@ class DueSchedule(NamedTuple):
     jitter_seconds: float
 
 
-_HAS_TABLE = "/* dhara:has_schedules */ SELECT to_regclass('dhara_slot') IS NOT NULL"
 _IS_ELIGIBLE = "backend = %(backend)s AND paused_at IS NULL AND function <> ALL (%(unknown)s::text[])"
 _NEXT = f"""/* dhara:next_slot */
 SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at IS NOT NULL
@@ -61,12 +60,6 @@ _DUE = f"""/* dhara:due_schedules */
 SELECT {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
 """
-
-
-def has_table(execute: Execute) -> bool:
-    """Return whether migration 0007 is applied."""
-    [[exists]] = execute(_HAS_TABLE, {})
-    return bool(exists)
 
 
 def next_due_time(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple[datetime, datetime | None]:

@@ -27,10 +27,7 @@ from django.db.models.lookups import (
 )
 
 from django_dhara.access import redaction
-from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.encoding.user_text import JSON_WORDS
-from django_dhara.flows.waits import has_table
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
@@ -53,8 +50,7 @@ _IS_CONDITIONS = {
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
-#: The filters for the `is:` values that match HELD tasks. They use the `awaits` column, so they are skipped on older
-#: schemas that lack this column. Those schemas cannot contain HELD tasks anyway.
+#: The filters for the `is:` values that match HELD tasks.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
 _TIME_LOOKUPS = {
@@ -96,9 +92,9 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
     if field in _TIME_LOOKUPS:
         return Q((_TIME_LOOKUPS[field], parse_moment(value.text, now)))
     if field == "is" and value.text in HELD_KINDS:
-        return Q(state=State.HELD) & (HELD_KINDS[value.text] if supports_held_tasks(sql.on(alias)) else Q())
+        return Q(state=State.HELD) & HELD_KINDS[value.text]
     if field == "waits" or (field, value.text) == ("is", "waiting"):
-        return _match_wait(value if field == "waits" else None) if has_table(sql.on(alias)) else Q(id__isnull=True)
+        return _match_wait(value if field == "waits" else None)
     if field == "worker":
         by_name = Q(worker_id__in=find_worker_ids(value, alias))
         return by_name | _match_id_prefix("worker_id", value.text) if is_id(value.text) else by_name

@@ -15,7 +15,6 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows.wait_again import RELEASED_WHEN
 
 #: At most `MAX_READ` tasks are loaded. For a hub (a task or set with many links), at most `SAMPLE` links per status are
@@ -178,12 +177,8 @@ SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATC
 
 
 def is_linked(alias: str, task: UUID) -> bool:
-    """Return whether a task depends on other tasks, or other tasks depend on it.
-
-    Always return False if the database schema does not support flows.
-    """
-    execute = sql.on(alias)
-    return supports_held_tasks(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
+    """Return whether a task depends on other tasks, or other tasks depend on it."""
+    return bool(sql.on(alias)(_IS_LINKED, {"id": task})[0][0])
 
 
 _HAS_TASK_IN_OTHER_QUEUE = f"""/* dhara:flow_outside */ {_TRAVERSAL_CTE}

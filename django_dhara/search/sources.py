@@ -14,8 +14,7 @@ from uuid import UUID
 from django.db import connections
 
 from django_dhara.access import redaction
-from django_dhara.database.schema import supports_held_tasks
-from django_dhara.database.sql import TooSlow, on, time_limit
+from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
 from django_dhara.search.language import TEXT, Search, Term
@@ -77,10 +76,6 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
         by_id: always sort by id, even for a search that is normally sorted by finish time.
     """
     tasks = Task.objects.using(alias)
-    if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and supports_held_tasks(
-        on(alias)
-    ):
-        tasks = tasks.defer(None)  # select all columns, so that the outer query can filter on any of them
     return (
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
@@ -149,9 +144,7 @@ def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datet
         return _source_if_small((_running_tasks(search, tasks, alias),))
     if states and states <= set(QUEUED):
         pending_querysets = _pending_querysets(search, tasks) if State.PENDING in states else ()
-        held_querysets = (
-            _held_querysets(search, tasks) if State.HELD in states and supports_held_tasks(on(alias)) else ()
-        )
+        held_querysets = _held_querysets(search, tasks) if State.HELD in states else ()
         return _source_if_small((*pending_querysets, *held_querysets)) if pending_querysets or held_querysets else None
     if len(states) == 1 and states < set(FINAL):
         finished_tasks = _filter_by_finish_time(

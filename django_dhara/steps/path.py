@@ -34,7 +34,6 @@ from django_dhara.database import sql
 from django_dhara.encoding import private
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import StepError
-from django_dhara.flows.waits import has_table
 from django_dhara.lifecycle import Claim
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import BEFORE, step_name
@@ -74,7 +73,7 @@ WHERE id = %(task)s AND (%(lease)s::bigint IS NULL OR (lease = %(lease)s AND sta
 #: The errors since the last stored step. An interrupted run is only counted, and `Cancel` leaves only a reason.
 _ERRORS = """SELECT right(message, 300), message = %(stopped)s OR error_class = ANY (%(classes)s::text[])
 FROM dhara_attempt WHERE task_id = %(task)s AND lease >= %(lease)s
-UNION SELECT right(coalesce({reason}, ''), 300), interrupted > 0 FROM dhara_task WHERE id = %(task)s"""
+UNION SELECT right(coalesce(reason, ''), 300), interrupted > 0 FROM dhara_task WHERE id = %(task)s"""
 _ABRUPT = [f"django_dhara.errors.{name}" for name in ("WorkerLost", "ChildDied", "TaskTimeout", "TaskInterrupted")]
 
 
@@ -85,11 +84,12 @@ def with_unstored(message: str, name: str) -> str:
 
 def make_note(database: str, task: UUID, lease: int, old_note: dict[str, Any]) -> dict[str, Any]:
     """Return the note for a task that gets new arguments. It is empty if no step can have taken effect."""
-    steps = execute(_STORED, {"task": task}) if (has_steps := has_table(execute := sql.on(database))) else ()
+    execute = sql.on(database)
+    steps = execute(_STORED, {"task": task})
     rows, last_lease = [step[:3] for step in steps], max((step[3] for step in steps), default=0)
     unstored = {*old_note.get("unstored", ())} if last_lease <= old_note.get("lease", 0) else set()
     parameters = {"task": task, "lease": last_lease, "stopped": STOPPED, "classes": _ABRUPT}
-    for message, is_abrupt in execute(_ERRORS.format(reason="reason" if has_steps else "NULL"), parameters):
+    for message, is_abrupt in execute(_ERRORS, parameters):
         unstored.update(re.findall(_UNSTORED.format("(.+)") + "$", f"\n{message}") or [""] * is_abrupt)
     note = {
         "done": sorted(name for name, kind, state in rows if state == StepState.DONE or kind in _ONGOING)[: _SHOWN + 1],

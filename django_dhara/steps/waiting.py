@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.flows.waits import has_table
 from django_dhara.states import QUEUED, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.records import Record
@@ -48,7 +47,7 @@ class Wait(NamedTuple):
 
 def current_waits(execute: Execute, ids: Sequence[UUID]) -> dict[UUID, Wait]:
     """Return the wait of each of these tasks that is asleep at one."""
-    rows = execute(_WAITS, {"id": array(ids)}) if ids and has_table(execute) else []
+    rows = execute(_WAITS, {"id": array(ids)}) if ids else []
     return {
         id_: Wait(Record(StepKind(kind), name, StepState(state), seconds_left=seconds_left), deadline)
         for id_, kind, name, state, seconds_left, deadline in rows
@@ -76,5 +75,5 @@ GROUP BY kind"""
 def count_by_kind(execute: Execute, backend: str, *, most: int) -> dict[StepKind, int]:
     """Count a backend's waiting tasks by the kind of their wait, up to `most` for each kind."""
     parameters = {"backend": backend, "kinds": array([kind.value for kind in WAIT_KINDS]), "most": most}
-    counts: dict[str, int] = dict(execute(_COUNT, parameters)) if has_table(execute) else {}
+    counts: dict[str, int] = dict(execute(_COUNT, parameters))
     return {kind: counts.get(kind, 0) for kind in WAIT_KINDS}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
-from functools import cached_property
 from typing import cast
 from uuid import UUID
 
@@ -75,16 +74,11 @@ class DatabaseStore:
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
             return None
-        if self._has_steps:  # in a TestCase, `send()` wakes no task, because its transaction never commits
-            self._wake_receivers()
+        self._wake_receivers()  # in a TestCase, `send()` wakes no task, because its transaction never commits
         claim = self._claim_next(worker, unknown)
         if claim is None and self._sweep():
             return self._claim_next(worker, unknown)
         return claim
-
-    @cached_property
-    def _has_steps(self) -> bool:
-        return waits.has_table(self._execute)
 
     def _wake_receivers(self) -> None:
         if receivers := waits.tasks_with_messages(self._execute, limit=MAX_COUNT):
@@ -172,13 +166,11 @@ class DatabaseStore:
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:
-        if self._has_steps:
-            self._open_waits(self._timed_tasks()).update(deadline=F("deadline") - back)
+        self._open_waits(self._timed_tasks()).update(deadline=F("deadline") - back)
         self._timed_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
-        if self._has_steps:
-            self._open_waits(self._timed_tasks()).filter(deadline__gt=Now()).update(deadline=F("deadline") + forth)
+        self._open_waits(self._timed_tasks()).filter(deadline__gt=Now()).update(deadline=F("deadline") + forth)
         self._timed_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
         self._queued_tasks().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
 
@@ -201,8 +193,6 @@ class DatabaseStore:
 
     def _timed_tasks(self) -> TaskQuerySet:
         """Return the queued tasks that are not parked; see `plan.NEVER`."""
-        if not self._has_steps:
-            return self._queued_tasks()
         own_waits = Step.objects.filter(_IS_OPEN_WAIT, task_id=OuterRef("id"))
         if self._leave_waiting:
             return self._queued_tasks().exclude(Exists(own_waits))

@@ -200,7 +200,6 @@ def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wai
 #: for a retry, and the record shows that it has been superseded.
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
-_HAS_STARTS = "/* dhara:has_unique_starts */ SELECT to_regclass('dhara_unique_start') IS NOT NULL"
 _RECORD_START = f"""/* dhara:unique_start */
 INSERT INTO dhara_unique_start AS known (key, task_id, enqueued_at, kept_until)
 SELECT %(key)s::bytea, id, enqueued_at,
@@ -222,8 +221,6 @@ def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) ->
     Args:
         seconds: the period during which an older task could still be revived. A longer `keep` extends it.
     """
-    if not execute(_HAS_STARTS, {})[0][0]:  # the table does not exist in the previous release's schema
-        return True
     return bool(execute(_RECORD_START, {"key": key, "id": task, "seconds": max(seconds, MIN_REMEMBERED_SECONDS)}))
 
 

@@ -14,7 +14,7 @@ from django_dhara.testing import run_all, run_one
 from tests.app.limited import book
 from tests.app.steps import charge, echo, find_nothing, grow, total
 from tests.support.admin import LIST, a_client, is_not_pressed, shown
-from tests.support.admin_held import REDACTED, use_old_tables
+from tests.support.admin_held import REDACTED
 from tests.support.rows import a_task, ago
 
 YES = {"confirmed": "yes"}
@@ -89,14 +89,6 @@ def test_a_refused_delete_says_that_others_need_the_task(client):
     echo.enqueue(first)
     run_one()
     assert "Other tasks still depend on this task" in shown(client.post(at(first, "delete_finished"), YES, follow=True))
-
-
-def test_the_pages_work_on_the_old_tables(client):
-    task = a_task()
-    use_old_tables()
-    for address in ("/admin/dhara/", "/admin/dhara/queue/", LIST, f"{LIST}?q=is:awaiting", at(task, "live")):
-        assert client.get(address).status_code == 200
-    assert "not part of a flow" in shown(client.get(at(task, "flow"), follow=True))
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from django_dhara.models import Override
 from tests.app.limited import API, LEDGER, PDF, book, call, render
 from tests.app.tasks import add
 from tests.support.admin import a_client, messages, shown
-from tests.support.admin_limits import LIST, before_limits, page_of
+from tests.support.admin_limits import LIST, page_of
 from tests.support.limits import here, taken
 
 pytestmark = pytest.mark.django_db
@@ -165,9 +165,3 @@ def test_pages_say_what_took_too_long(client, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.limit_backlog.backlogs", Mock(side_effect=stats.TooSlow))
     page = client.get(page_of("pdf"), follow=True)
     assert (messages(page), page.context["is_slow"]) == (["The limit pdf took too long to load."], True)
-
-
-def test_on_the_old_tables_the_pages_ask_for_the_migration(client):
-    with before_limits():
-        for address in (LIST, page_of("pdf"), page_of("pdf", "number"), f"{LIST}pause/"):
-            assert "manage.py migrate" in client.get(address, follow=True).text

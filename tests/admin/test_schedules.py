@@ -476,23 +476,10 @@ def test_schedules_of_another_database_are_found_and_changed_there(second_databa
     )
     with connections["queue"].cursor() as cursor:
         cursor.execute("DROP TABLE second.dhara_slot")
-    assert client.get(f"{page}change/").status_code == 302
-    assert "does not have the tables" in shown(client.get(LIST, {"database": "queue"}))
+    assert "manage.py migrate" in client.get(f"{page}change/").text
 
 
 # Before `migrate`
-
-
-def test_pages_say_that_migrate_has_to_run(db):
-    client = a_client(superuser=True)
-    a_schedule()
-    ids = [add.enqueue(1).id, schedules.run_now("report")]
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_slot, dhara_schedule, dhara_event")
-    for address in LIST, ADD, f"{LIST}1/change/", "/admin/dhara/event/":
-        assert "Run manage.py migrate" in shown(client.get(address))
-    assert [client.get(f"/admin/dhara/task/{id_}/change/").status_code for id_ in ids] == [200, 200]
-    assert client.get("/admin/dhara/task/").status_code == 200
 
 
 # Words

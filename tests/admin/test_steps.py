@@ -16,7 +16,7 @@ from django_dhara.testing import run_one
 from tests.app.steps import echo
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
 from tests.support.rows import a_task, ago, ahead
-from tests.support.waits import a_step, a_waiting_task, without_steps
+from tests.support.waits import a_step, a_waiting_task
 
 DAY = 86_400 + 600
 
@@ -192,16 +192,6 @@ def test_a_bad_message_stays_in_the_form(client):
     for name, value in (("", "1"), ("a\tb", "1"), ("x" * 201, "1"), *(("paid", value) for value in values)):
         assert list(send(client, row, name, value).context["form"].errors) == ["value" if name == "paid" else "name"]
     assert (Step.objects.get().state, LogEntry.objects.count()) == ("OPEN", 0)
-
-
-def test_everything_works_before_the_table_of_steps_exists(client):
-    rows = [a_task(run_at=ahead(300), snoozed=1), a_task("RUNNING")]
-    without_steps()
-    for address in (LIST, *map(page_of, rows), button("live", rows[1])):
-        assert "Steps" not in shown(client.get(address))
-    assert (found("is:waiting"), found("waits:x"), len(found("-is:waiting"))) == (set(), set(), 2)
-    assert waits_for(rows[0]) is None
-    assert "manage.py migrate" in messages(send(client, rows[0]))[0]
 
 
 def test_run_now_says_that_a_waiting_task_goes_on_waiting(client):

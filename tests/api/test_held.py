@@ -10,7 +10,7 @@ from django_dhara.models import Override, Task
 from django_dhara.testing import run_all
 from tests.app.limited import API, book, call, mail, reindex
 from tests.app.steps import charge, echo, find_nothing, give
-from tests.support.admin_held import REDACTED, use_old_tables
+from tests.support.admin_held import REDACTED
 from tests.support.api import Api, a_secret, a_session, problem, rows
 from tests.support.rows import a_task
 
@@ -128,12 +128,3 @@ def test_redaction_hides_keys_and_the_reasons_of_functions(api, settings, is_red
         response = api.get(path)
         assert (response.status_code, b"no alert" not in response.content) == (200, is_redacted)
     assert api.get("/limits/api?key=x").status_code == (400 if is_redacted else 200)
-
-
-def test_tasks_work_on_the_old_tables_and_the_rest_asks_for_a_migration(api):
-    use_old_tables()
-    id_ = api.post("/tasks", ECHO).json()["id"]
-    for path in (f"/tasks/{id_}", "/tasks", "/tasks?status=HELD", "/tasks?retrying=true", "/queues", "/stats"):
-        assert api.get(path).status_code == 200
-    for path in (f"/tasks/{id_}/flow", "/limits"):
-        assert "not been migrated" in problem(api.get(path), 503)["detail"]

@@ -60,16 +60,6 @@ def test_a_schedule_that_the_previous_release_wrote_stays_changeable(sender):
     assert put(sender, every=60).json()["every"] == 60
 
 
-def test_schedules_work_before_the_migration(sender, monkeypatch):
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_schedule DROP by_api")
-    schedules.set("statement", every(hours=1), add.bind(1))
-    assert [put(sender, every=seconds).json()["every"] for seconds in (60, 120)] == [60, 120]
-    declare(monkeypatch)
-    define.write_declared(sql.on("default"), "default")
-    assert len(Api(a_secret()).get("/schedules").json()["schedules"]) == 3
-
-
 def test_a_schedule_that_the_program_writes_during_the_request_is_not_overwritten(sender, commits):
     written = []
 

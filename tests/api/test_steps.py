@@ -13,8 +13,8 @@ from django_dhara.models import Attempt, Link, Step, Task
 from django_dhara.testing import run_all
 from tests.support.api import Api, a_secret, problem
 from tests.support.logs import a_log
-from tests.support.rows import a_task, ahead
-from tests.support.waits import a_step, a_waiting_task, without_steps
+from tests.support.rows import a_task
+from tests.support.waits import a_step, a_waiting_task
 
 KEYED = {"type": "tests.app.tasks.add", "idempotency_key": "order-7", "name": "paid"}
 
@@ -121,13 +121,6 @@ def test_a_callers_error_and_log_quote_only_tasks_that_the_token_can_see(api, qu
             text = client.get(address).content.decode()
             assert "TaskFailed" in text
             assert {each in text for each in (str(called.id), declines.module_path, "of Ann declined")} == {is_shown}
-
-
-def test_before_the_table_of_steps_exists_only_sending_is_unavailable(api):
-    task = a_task(snoozed=1, run_at=ahead(60))
-    without_steps()
-    assert (steps(api, task), api.get(f"/tasks/{task.id}").json()["waits_for"]) == ([], None)
-    assert "migrated" in problem(api.post(f"/tasks/{task.id}/messages", {"name": "paid"}), 503)["detail"]
 
 
 def test_a_sleep_is_skipped_and_a_task_is_retried_from_its_failure(api):

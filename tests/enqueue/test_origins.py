@@ -458,7 +458,7 @@ def declare(monkeypatch):
 def rows_of(subject):
     backend = subject.get_backend()
     if not hasattr(backend, "memory"):
-        return list(Row.objects.defer(None).filter(function=subject.module_path).order_by("id"))
+        return list(Row.objects.filter(function=subject.module_path).order_by("id"))
     return [as_row(entry) for entry in backend.memory.entries if entry.claim.function == subject.module_path]
 
 

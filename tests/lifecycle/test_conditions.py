@@ -342,7 +342,6 @@ class Checks:
         self._worker.execute(
             f"UPDATE dhara_limit_key SET holders = uuid_send(stamp) || ({ids}) RETURNING 1", vars(task)
         )
-        last_scan.is_migrated = False  # the statement that also creates keys has the same conditions
         return [each["pdf"].running for each in (scanned, read_key(execute, task, last_scan=last_scan))]
 
     def _add_waits(self):

@@ -220,8 +220,6 @@ def explain(call, mode, may_scan="on"):
     plans = []
 
     def execute(statement, parameters):
-        if "dhara:has_sweep" in statement:
-            return run(statement)
         if "dhara:find_resolved" in statement:  # it comes before the statement of interest
             return []
         names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))

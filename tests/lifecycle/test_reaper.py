@@ -7,7 +7,6 @@ from time import time
 import pytest
 from django.apps import apps
 from django.core.management import call_command
-from django.db import ProgrammingError, transaction
 
 from django_dhara.compat import task_backends
 from django_dhara.database.sql import on
@@ -79,13 +78,6 @@ def test_reaper_with_once_waits_until_the_grace_period_is_over(db):
     assert fresh(task).state == State.PENDING
 
 
-def test_reaper_works_before_its_table_is_migrated(db):
-    on("default")("DROP TABLE dhara_reaper", {})
-    task = a_task(State.RUNNING, lease_until=ago(60))
-    a_reaper().tick(on("default"))
-    assert fresh(task).state == State.PENDING
-
-
 def test_a_reaper_sends_one_statement_while_no_lease_has_run_out(db, django_assert_num_queries):
     a_task(State.RUNNING)
     contact(seen_at=ago(0), grace_until=ago(0))
@@ -93,15 +85,3 @@ def test_a_reaper_sends_one_statement_while_no_lease_has_run_out(db, django_asse
     reaper.tick(on("default"))
     with django_assert_num_queries(1):
         reaper.tick(on("default"))
-
-
-def test_a_reaper_goes_on_when_its_table_is_dropped(db):
-    contact(seen_at=ago(0), grace_until=ago(0))
-    reaper = a_reaper(sweep_seconds=0.0)
-    reaper.tick(on("default"))
-    on("default")("DROP TABLE dhara_reaper", {})
-    task = a_task(State.RUNNING, lease_until=ago(60))
-    with pytest.raises(ProgrammingError), transaction.atomic():
-        reaper.tick(on("default"))
-    reaper.tick(on("default"))
-    assert fresh(task).state == State.PENDING

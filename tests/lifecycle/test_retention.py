@@ -249,7 +249,7 @@ def test_erasing_leaves_no_data_in_the_row_or_its_attempts():
     user = uuid4()
     result = log_in.using(idempotency_key="k", keep=DAY, metadata={"mine": 1}).enqueue(SECRET, user)
     run_all()
-    [row], [attempt] = Task.objects.defer(None).values(), Attempt.objects.values()
+    [row], [attempt] = Task.objects.values(), Attempt.objects.values()
     assert not [word for word in (SECRET, str(user), "uuid") if word in f"{row} {attempt}"]
     assert row["metadata"] == {"mine": 1, "dhara.options": {"keep": DAY, "erased": True}}
     assert (row["payload_hash"], attempt["error_class"]) == (None, "builtins.ValueError")
@@ -376,17 +376,6 @@ def test_erasing_continues_past_a_full_batch_and_keeps_to_its_backend():
         a_finished(options={"erase": True}, backend=backend)
     assert "3 would be erased" in prune("--dry-run")
     assert retention.erase_all(here, "default", limit=1) == 3
-
-
-def test_both_options_work_on_the_tables_of_the_previous_release():
-    connection.cursor().execute("DROP TABLE dhara_prune_cursor; DROP INDEX dhara_task_retention")
-    recent, old = a_finished(options={"erase": True}), a_finished(days=1, options={"erase": True})
-    a_finished(options={"keep": 0})
-    a_finished(days=8, options={"keep": 9 * DAY})
-    for service in Eraser("default", settings_with()), Pruner("default", "default", settings_with()):
-        service.finish(here)
-    assert (Task.objects.count(), loaded(recent).erased, loaded(old).erased) == (3, True, False)
-    assert "1 erased" in prune()
 
 
 def test_the_admin_and_the_api_show_both_options(admin_client):

@@ -4,7 +4,6 @@ from datetime import timedelta
 from uuid import UUID, uuid4
 
 import pytest
-from django.db import connection
 from django.db.models.functions import Now
 from django.utils import timezone
 
@@ -190,16 +189,6 @@ def test_a_key_that_changes_during_a_claim_is_not_used(sessions):
         patch.setattr(claim_planner, "SEARCH_SECONDS", -1)  # one attempt
         assert claimer.claim(execute, TERMS, 9) == []
     assert (LimitKey.objects.get().stamp, len(taken(taker=claimer))) == (stamp, 2)
-
-
-def test_limits_work_on_the_tables_of_the_previous_release():
-    connection.cursor().execute("ALTER TABLE dhara_limit_key DROP holders; DROP INDEX dhara_task_rejoined")
-    claimer = a_claimer()
-    enqueue_many([render.bind()] * 3 + [ordered.bind(0, number) for number in range(2)])
-    claims = taken(taker=claimer)
-    assert (len(claims), taken(taker=claimer)) == (3, [])
-    end(claims)
-    assert sorted(arguments(taken(taker=claimer))) == [[], [0, 1]]
 
 
 # ---------------------------------------------------------------------------------------------------------------- order

@@ -6,7 +6,7 @@ from django.core.checks import run_checks
 from django_dhara.models import RunLog
 from tests.support.admin import a_client, act, button, page_of, shown
 from tests.support.api import Api, a_secret, problem
-from tests.support.logs import a_log, without_logs
+from tests.support.logs import a_log
 from tests.support.rows import a_task, ago, an_attempt
 
 pytestmark = pytest.mark.django_db
@@ -123,9 +123,3 @@ def test_deleting_a_task_in_the_admin_deletes_its_logs():
     a_log(task, "gone")
     act(a_client(superuser=True), "delete_finished", [task])
     assert not RunLog.objects.exists()
-
-
-def test_the_page_and_the_api_work_without_the_table(client, api):
-    task = a_task("DEAD")
-    without_logs()
-    assert (client.get(page_of(task)).status_code, api.get(f"/tasks/{task.id}/logs").json()) == (200, {"logs": []})

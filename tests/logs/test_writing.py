@@ -25,7 +25,7 @@ from django_dhara.signals import current_run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
 from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
-from tests.support.logs import a_log, logged, without_logs
+from tests.support.logs import a_log, logged
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import claim
 
@@ -249,16 +249,6 @@ def test_a_refused_batch_is_split_only_if_its_data_was_the_cause(worker, error, 
     worker.write(refuse)
     assert [bool(logged(run.claim)) for run in runs] == [keeps_others, False, keeps_others]
     assert worker.reports.logs.due_at == inf
-
-
-def test_without_the_table_logs_are_dropped_with_a_warning(worker, caplog):
-    without_logs()
-    run = worker.start()
-    within(run, say)
-    run.outcome = FAILED
-    worker.write()
-    assert worker.reports.logs.due_at == inf
-    assert "run `manage.py migrate`" in caplog.text
 
 
 def entry(task, text, lease=1, **columns):

@@ -11,7 +11,6 @@ from django.db import connections
 
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.database.session import Session
 from django_dhara.maintenance import pruner as maintenance
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.operate import bulk
@@ -302,39 +301,12 @@ def test_a_running_bulk_change_is_kept_for_a_day_with_zero_retention(db):
         assert maintenance.prune_bulk_changes(sql.on("default"), options=at_once) == deleted
 
 
-def test_pruning_works_without_the_bulk_change_table(db):
-    with connections["default"].cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_bulk_change")
-    assert maintenance.prune_bulk_changes(sql.on("default"), options=options()) == 0
-
-
 def test_the_pruner_also_prunes_bulk_changes(execute):
     BulkChange.objects.create(verb="revive", changed_at=ago(100 * 86_400))
     pruner = maintenance.Pruner("default", "default", options())
     for _turn in range(6):
         pruner.tick(execute)
     assert not BulkChange.objects.exists()
-
-
-def test_the_pruner_checks_for_a_table_only_once_and_copes_if_it_is_dropped(transactional_db):
-    session, statements = Session("default", "dhara test", deadline_seconds=15), []
-    pruner = maintenance.Pruner("default", "default", options())
-
-    def prune_one_round():
-        statements.clear()
-        for _job in list(pruner._jobs):
-            pruner.tick(lambda statement, values: statements.append(statement) or session.execute(statement, values))
-        return sum("to_regclass" in statement for statement in statements)
-
-    session.open()
-    assert prune_one_round() > 0
-    assert prune_one_round() == 0
-    session.execute("ALTER TABLE dhara_bulk_change RENAME TO dropped")
-    try:
-        assert prune_one_round() > 0
-    finally:
-        session.execute("ALTER TABLE dropped RENAME TO dhara_bulk_change")
-        session.close()
 
 
 def test_finishing_the_pruner_does_only_the_remaining_work(execute, monkeypatch):

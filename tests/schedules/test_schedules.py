@@ -5,7 +5,7 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_dhara import Call, Unique, cancel, cron, every, schedules, task
 from django_dhara.compat import InvalidTask
@@ -19,7 +19,7 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
 from tests.app.tasks import add, by_django
 from tests.support.rows import ago
-from tests.support.schedules import a_schedule, without_tables
+from tests.support.schedules import a_schedule
 
 HOUR = timedelta(hours=1)
 
@@ -405,27 +405,12 @@ def test_a_worker_leaves_the_slots_of_functions_that_it_lacks_to_others(hourly, 
     assert Task.objects.filter(function=add.module_path).count() == 1
 
 
-def test_detects_that_the_schedule_tables_are_missing(db):
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_slot")
-    assert not tick.has_table(sql.on("default"))
-
-
 @pytest.fixture
 def scheduler(db, monkeypatch):
     """A worker's scheduler, whose clock stands at 100."""
     monkeypatch.setattr("django_dhara.maintenance.scheduler.monotonic", lambda: 100.0)
     monkeypatch.setattr(registry, "with_schedules", lambda backend: [])
     return Scheduler(backend_of(add), backend_of(add).settings, lambda *calls: None)
-
-
-def test_a_worker_looks_for_missing_schedule_tables_again_after_a_minute(scheduler):
-    a_schedule(next_slot=ago(1), due_at=ago(1))
-    with without_tables():
-        scheduler.tick(sql.on("default"))
-    assert (scheduler.due_at, scheduler.is_waiting) == (160, False)
-    scheduler.tick(sql.on("default"))
-    assert Task.objects.count() == 1
 
 
 @pytest.mark.parametrize("count", [1, 300])

@@ -13,7 +13,7 @@ from django_dhara import Cancel, Discard, Limit, Snooze, Unique, revive, send, t
 from django_dhara.errors import WaitTimeout
 from django_dhara.models import Task
 from django_dhara.run.state import Run
-from django_dhara.states import EXPIRED, Completed
+from django_dhara.states import EXPIRED
 from django_dhara.testing import run_all, steps_of
 from tests.app.tasks import add
 from tests.support.durable_runs import (
@@ -30,7 +30,6 @@ from tests.support.durable_runs import (
     pass_deadlines,
     rescue,
     row,
-    run_next,
     scripted,
     work,
 )
@@ -136,19 +135,6 @@ def test_a_return_before_any_step_is_checked_wherever_the_steps_are(strict_repla
     assert "returns on another path" in work_and_wait(enqueue(body, ascripted))
     result = enqueue(lambda context: notes() or guarded_by_its_own_effect(context))
     assert "returns on another path" in work_and_wait(result)
-
-
-@pytest.mark.usefixtures("commits")
-def test_a_retry_without_steps_needs_no_table_for_them(strict_replays):
-    enqueue(lambda context: 1 / (context.attempt - 1)), run_next()
-    run = claim()
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_step RENAME TO hidden")
-    try:
-        assert isinstance(call(run).outcome, Completed)
-    finally:
-        with connection.cursor() as cursor:
-            cursor.execute("ALTER TABLE hidden RENAME TO dhara_step")
 
 
 @pytest.mark.parametrize("name", ["old", "it's", "'a', \"b\" and others.", "back\\"])

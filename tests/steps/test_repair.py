@@ -28,7 +28,6 @@ from tests.support.durable_runs import (
     work,
 )
 from tests.support.flows import prune
-from tests.support.waits import without_steps
 
 pytestmark = pytest.mark.usefixtures("db")
 HOUR = 3600
@@ -87,14 +86,6 @@ def test_a_bad_name_is_refused(name):
     for change in (lambda: skip_sleep(result, name), lambda: revive(result, from_step=name)):
         with pytest.raises(ValueError, match="expected the name of a step"):
             change()
-
-
-def test_both_work_before_the_table_of_steps_exists():
-    result = add.enqueue(1)
-    without_steps()
-    assert (skip_sleep(result, "pause"), cancel(result)) == (False, "canceled")
-    with pytest.raises(ValueError, match="Its stored failures: none"):
-        revive(result, from_step="ship")
 
 
 def test_a_retry_from_a_failure_repeats_only_that_step():

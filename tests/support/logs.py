@@ -1,6 +1,5 @@
 """Stored logs, for the tests of the workers, the pages and the API."""
 
-from django.db import connection
 from django.db.models.functions import Now
 
 from django_dhara.models import RunLog
@@ -17,9 +16,3 @@ def a_log(task, *messages, lease=1, level="INFO", **columns):
 def logged(task):
     """The messages of each stored log of a task, by lease."""
     return {log.lease: [line[4] for line in log.lines] for log in RunLog.objects.filter(task_id=task.id)}
-
-
-def without_logs():
-    """Revert to the schema without logs, until the test's transaction is rolled back."""
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_log")

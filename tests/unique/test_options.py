@@ -149,13 +149,6 @@ def test_recorded_starts_are_pruned(db):
     assert (pruner.prune_keys(sql.on("default")), UniqueStart.objects.count()) == (1, 0)
 
 
-def test_a_replacing_task_runs_on_the_tables_of_the_previous_release(db):
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_unique_start")
-    export.enqueue(7, version=1)
-    assert run_one().state == "COMPLETED"
-
-
 def take_the_key(upstream):
     index.enqueue(7)
 

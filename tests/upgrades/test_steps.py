@@ -4,11 +4,9 @@ import pytest
 from django.db import ProgrammingError
 from psycopg.types.json import Json
 
-from django_dhara import Flow, send
+from django_dhara import send
 from django_dhara.flows import sweep
 from tests.app import stepped
-from tests.app.tasks import add
-from tests.app.typed import untyped
 from tests.support.polling import until
 from tests.support.upgrades import migrate
 from tests.upgrades import versions
@@ -19,20 +17,13 @@ def release():
     return versions.SECOND
 
 
-def test_steps_ask_for_the_migration_and_everything_else_works(crews, database, make_tables, connection):
+def test_a_durable_task_waits_for_the_migration(crews, database, make_tables, connection):
     make_tables("previous")
-    worker, durable = (
-        crews["present"].start(DHARA_BACKOFF_BASE_SECONDS=0.05),
-        stepped.receives.using(max_attempts=1000).enqueue(),
-    )
-    [[message], *_] = until(lambda: database.rows("SELECT message FROM dhara_attempt"))
-    assert "Run `manage.py migrate --database default`" in message
+    worker, durable = crews["present"].run("dhara_worker"), stepped.receives.enqueue()
+    until(lambda: "Run `manage.py migrate`" in worker.log, 30)
     with pytest.raises(ProgrammingError, match=r"Run `manage.py migrate"):
         send(durable, "paid")
-    last = untyped.enqueue(add.enqueue(1))
-    assert (last.wait(30), Flow(last).delete(), add.using(erase=True).enqueue(1).wait(30)) == (3, 2, 3)
-    assert crews["present"].run("dhara_prune", "--completed-days=0").ends(30) == 0
-    assert database.value("SELECT count(*) FROM dhara_task") == 1
+    assert database.rows("SELECT state, lease FROM dhara_task") == [("PENDING", 0)]
     migrate(connection)
     assert (send(durable, "paid", 7), durable.wait(30), worker.stop()) == ("sent", 7, 0)
     assert [line for line in worker.log.splitlines() if line.startswith("ERROR")] == []

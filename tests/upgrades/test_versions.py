@@ -6,10 +6,10 @@ from uuid import uuid4
 import pytest
 from psycopg.types.json import Json
 
+from django_dhara.database import schema
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import encode_call
 from django_dhara.models import Task as Row
-from django_dhara.worker.control import registration
 from tests.app.listed_commands import rehearse
 from tests.app.typed import echo, untyped
 from tests.support.polling import until
@@ -24,9 +24,8 @@ with_either_release = pytest.mark.parametrize(
 )
 
 
-@with_format_2
-def test_workers_require_only_the_migrations_of_format_2(folders):
-    assert versions.newest_migration(folders["previous"]) == registration.REQUIRED_MIGRATION
+def test_workers_require_only_the_migrations_of_the_previous_release(folders):
+    assert versions.newest_migration(folders["previous"]) == schema.REQUIRED_MIGRATION
 
 
 @pytest.mark.promise
@@ -37,9 +36,8 @@ def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, data
 
 
 @with_format_2
-@pytest.mark.parametrize("tables", NAMES)
-def test_this_version_also_works_beside_the_release_of_format_2(both, crews, database, tables, make_tables):
-    make_tables(tables)
+def test_this_version_also_works_beside_the_release_of_format_2(both, crews, database, make_tables):
+    make_tables("present")
     enqueue_and_run(both, crews, database)
 
 

@@ -23,7 +23,6 @@ from django_dhara.admin import audit, databases, links
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHOWN, TopicRow
 from django_dhara.admin.lists import CappedPaginator, MemoryList
-from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
@@ -81,7 +80,6 @@ class EventAdmin(DetailAdmin):
     def may_replay(self, request: HttpRequest) -> bool:
         return request.user.has_perm("dhara.replay_event") and self.has_view_permission(request)
 
-    @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of topics. POST requests are not allowed."""
         self.check_read_access(request)
@@ -122,7 +120,6 @@ class EventAdmin(DetailAdmin):
             "more": format_number(len(row.subscribers) - MAX_TASKS_SHOWN) if row.subscribers[MAX_TASKS_SHOWN:] else "",
         }
 
-    @needs_tables
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show a topic with its subscribers and events."""
         location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
@@ -165,7 +162,6 @@ class EventAdmin(DetailAdmin):
         url = url and f"{url}?{urlencode({'function': path})}"
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
-    @needs_tables
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Ask for confirmation, then send a subscriber the stored events that it has not received yet."""
         key = unquote(object_id)

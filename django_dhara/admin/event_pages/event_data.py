@@ -14,7 +14,6 @@ from django.db.models.functions import Left, Length
 from django_dhara.access import redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import databases
-from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import configured_queues, database_for_backend, make_key, parse_key
 from django_dhara.admin.schedule_pages.schedule_data import fetch_tasks_by_id
 from django_dhara.conf.shards import all_shards
@@ -102,7 +101,7 @@ def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
     """Return the database alias, backend and name of the topic with this key, or None if the key is invalid."""
     key_parts = parse_key(key)
     alias = (database_for_backend(key_parts[0]) if key_parts else None) or default
-    return (alias, *key_parts) if key_parts and (alias == default or has_tables(alias)) else None
+    return (alias, *key_parts) if key_parts else None
 
 
 def events(alias: str, backend: str, topic: str) -> Any:

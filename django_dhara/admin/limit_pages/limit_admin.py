@@ -27,7 +27,6 @@ from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.humanize import format_number
 from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
@@ -68,8 +67,6 @@ class LimitAdmin(DetailAdmin):
         """Show the list of limits and paused functions. POST requests are not allowed."""
         self.check_read_access(request)
         alias = databases.selected_alias(request)
-        if not supports_held_tasks(sql.on(alias)):
-            return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
             with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
                 summaries = [limits.summarize_limits(execute, backend) for backend in _backends_for_database(alias)]
@@ -227,8 +224,6 @@ class LimitAdmin(DetailAdmin):
             raise PermissionDenied
         alias = databases.selected_alias(request)
         back_url = _url_with_database(self.changelist_url, alias)
-        if not supports_held_tasks(sql.on(alias)):
-            return HttpResponseRedirect(back_url)
         functions = {
             queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
         }
@@ -269,7 +264,7 @@ def _parse_limit_id(object_id: str) -> Subject | None:
     """Return the limit that a URL refers to, or None if the backend in the URL does not support limits."""
     backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
     alias = queue_data.database_for_backend(backend)
-    return Subject(alias, backend, limit) if alias and supports_held_tasks(sql.on(alias)) else None
+    return Subject(alias, backend, limit) if alias else None
 
 
 def _backends_for_database(alias: str) -> list[str]:

@@ -22,6 +22,7 @@ from django_dhara.admin.lists import database_choices
 from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name
+from django_dhara.database.sql import is_not_migrated
 from django_dhara.humanize import (
     NAME_BEGINS,
     NAME_ENDS,
@@ -71,7 +72,7 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     try:
         overview = stats.overview(databases.selected_alias(request), None, time_range)
     except Error as error:
-        return {**context, "trouble": type(error).__name__}
+        return {**context, "trouble": type(error).__name__, "is_not_migrated": is_not_migrated(error)}
     return {**context, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
 
 

@@ -17,7 +17,6 @@ from django.utils.translation import gettext as _
 from django_dhara.access import starts
 from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
-from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
@@ -57,13 +56,11 @@ class EditingAdmin(DetailAdmin):
         has_permission = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
         return has_permission and row.source == Schedule.Source.ADMIN
 
-    @needs_tables
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         if not self.has_add_permission(request):
             raise PermissionDenied
         return self._edit(request, None, _("Add a schedule"))
 
-    @needs_tables
     def edit_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if not self.has_view_permission(request):
             raise PermissionDenied

@@ -21,7 +21,6 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases, links
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
-from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.schedule_pages.changes import ACTIONS, ScheduleAction, apply_action
 from django_dhara.admin.schedule_pages.editing import EditingAdmin, missing_schedule_message
@@ -104,7 +103,6 @@ class ScheduleAdmin(EditingAdmin):
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
         return ScheduleChangeList
 
-    @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of schedules.
 
@@ -213,7 +211,6 @@ class ScheduleAdmin(EditingAdmin):
             *super().get_urls(),
         ]
 
-    @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Handle the POST request from a button on the detail page. `admin_view()` checks the CSRF token."""
         if request.method != "POST":
@@ -231,7 +228,6 @@ class ScheduleAdmin(EditingAdmin):
         self._apply_and_report(request, ACTIONS[verb], [row])
         return HttpResponseRedirect(back_url if self.find(request, object_id) else self.changelist_url)
 
-    @needs_tables
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a schedule."""
         row = self.find(request, object_id)

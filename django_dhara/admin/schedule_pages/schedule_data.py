@@ -14,7 +14,6 @@ from django.db.models.functions import Now
 from django.db.models.lookups import LessThan
 
 from django_dhara.access import redaction
-from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.run_pages.functions import offered_tasks
 from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
 from django_dhara.database import sql
@@ -53,7 +52,7 @@ def parse_key(key: str, default: str) -> tuple[str, int] | None:
 def find(key: str, default: str) -> Any:
     """Return the schedule with this key, including the attributes from `attach_details()`, or None if not found."""
     key_parts = parse_key(key, default)
-    if key_parts is None or (key_parts[0] != default and not has_tables(key_parts[0])):
+    if key_parts is None:
         return None
     alias, id_ = key_parts
     row = Schedule.objects.using(alias).annotate(now=Now()).filter(pk=id_).first()

@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara import search
-from django_dhara.access import reasons, redaction
+from django_dhara.access import redaction
 from django_dhara.admin import databases
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
@@ -104,7 +104,7 @@ class TaskChangeList(BoundedChangeList):
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
         rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
-        tasks_by_id = {task.pk: task for task in reasons.fetch_tasks(rows, *task_data.LARGE_COLUMNS)}
+        tasks_by_id = {task.pk: task for task in rows.defer(*task_data.LARGE_COLUMNS)}
         self.result_list = [tasks_by_id[id_] for id_ in self.page.ids if id_ in tasks_by_id]
         self.result_count = len(self.result_list)
         self.show_full_result_count = self.show_admin_actions = False

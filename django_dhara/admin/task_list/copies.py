@@ -11,9 +11,7 @@ from django.utils.translation import gettext as _
 from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
-from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows.copies import find_new_repeats, find_repeats
-from django_dhara.flows.waits import has_table
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.models import Link, Step, Task
 from django_dhara.states import EXPECTED, RESOLVED, StepKind, StepState
@@ -54,8 +52,7 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
         yield _("These steps will run again, with new tokens: %s.") % _join(names)
     if names := [name for kind, name, state in steps if kind == StepKind.MESSAGE and state in _ARRIVED]:
         yield _("These messages will not follow, and must be sent again: %s.") % _join(names)
-    if supports_held_tasks(sql.on(alias)):
-        yield from _describe_links(alias, ids)
+    yield from _describe_links(alias, ids)
     tasks = Task.objects.using(alias).filter(id__in=ids)
     if tasks.filter(idempotency_key__isnull=False).exclude(idempotency_key__regex=f"^({COPY_OF}|{BY_HAND})").exists():
         yield _("The idempotency key will not follow. Messages that are sent to that key will not reach the new task.")
@@ -76,8 +73,6 @@ def _describe_links(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
 
 
 def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
-    if not has_table(sql.on(alias)):
-        return []
     rows = Step.objects.using(alias).filter(task_id__in=ids).values_list("started_at", "kind", "name", "state")
     return [row[1:] for row in sorted(rows[:MAX_STEPS])]
 

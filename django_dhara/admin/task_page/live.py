@@ -14,7 +14,6 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, format_number, visible
 from django_dhara.database import sql
-from django_dhara.flows.waits import has_table
 from django_dhara.models import Command, Task
 from django_dhara.progress.values import MAX_PROGRESS_LENGTH, parse_value
 from django_dhara.states import QUEUED, State
@@ -73,10 +72,9 @@ SELECT count(*), sum(hashtext(value)) FILTER (WHERE kind = 'EACH') FROM dhara_st
 
 
 def _step_marker(task: Any) -> str:
-    execute = sql.on(task.database)
-    if task.state != State.RUNNING or not has_table(execute):
+    if task.state != State.RUNNING:
         return ""
-    [[count, positions]] = execute(_STEP_MARKER, {"task": task.pk})
+    [[count, positions]] = sql.on(task.database)(_STEP_MARKER, {"task": task.pk})
     return f" {count} {positions}" if count else ""
 
 

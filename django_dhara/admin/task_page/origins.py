@@ -13,7 +13,6 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import links
-from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import make_key as topic_key
 from django_dhara.admin.schedule_pages.schedule_data import make_key as schedule_key
 from django_dhara.admin.text import exact_time, format_name
@@ -49,8 +48,8 @@ def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:
     slot = parse_slot({SLOT_KEY: task.slot})
     if slot is None:
         return None
-    rows = Schedule.objects.using(alias).filter(backend=task.backend, name=slot.schedule) if has_tables(alias) else None
-    schedule_id = rows.values_list("pk", flat=True).first() if rows is not None else None
+    rows = Schedule.objects.using(alias).filter(backend=task.backend, name=slot.schedule)
+    schedule_id = rows.values_list("pk", flat=True).first()
     url = links.admin_url(site, "schedule_change", quote(schedule_key(alias, schedule_id))) if schedule_id else ""
     return Origin(_("Schedule"), url, format_html("{}, {}", format_name(slot.schedule), exact_time(slot.slot)))
 
@@ -60,8 +59,6 @@ def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
 
     This does not work for a task that was created by a replay, because the replayed event is older than the task.
     """
-    if not has_tables(alias):
-        return None
     start_ms = task.pk.int >> 80
     end_ms = start_ms + round(MAX_PUBLISH_DELAY.total_seconds() * 1000)
     candidates = Event.objects.using(alias).filter(pk__gte=UUID(int=start_ms << 80), pk__lt=UUID(int=end_ms << 80))

@@ -23,7 +23,6 @@ from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
-from django_dhara.flows.waits import has_table
 from django_dhara.states import REVIVABLE, StepKind
 from django_dhara.steps import waiting
 from django_dhara.steps.messages import SendResult, send
@@ -115,8 +114,6 @@ class SendAdmin(ReadOnlyAdmin):
 
 def _find_obstacle(task: Any) -> str:
     """Return why no message can be sent to the task from this project, or an empty string."""
-    if not has_table(sql.on(task.database)):
-        return _("Messages need a newer version of the tables. Run “manage.py migrate” first.")
     if database_for_backend(task.backend) != task.database:
         text = _(
             "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."

@@ -152,7 +152,7 @@ def own_retention(task: Any) -> rare_options.Retention:
 
 def first_task(queryset: TaskQuerySet) -> Any:
     """Return the first task of the queryset without its large columns, or None if the queryset is empty."""
-    return next(iter(reasons.fetch_tasks(queryset, *LARGE_COLUMNS)), None)
+    return next(iter(queryset.defer(*LARGE_COLUMNS)), None)
 
 
 def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:

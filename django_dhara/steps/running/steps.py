@@ -13,9 +13,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from django.db import IntegrityError, ProgrammingError, connections
+from django.db import IntegrityError, connections
 from django.utils.asyncio import async_unsafe
-from psycopg.errors import UndefinedTable
 
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.jsonb import compact
@@ -355,11 +354,7 @@ class Steps:
         connection = connections[self.run.options.database]
         if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
             connection.close()  # a connection that has timed out must not make the function run again
-        try:
-            self.load()
-        except ProgrammingError as error:
-            if not isinstance(error.__cause__, UndefinedTable):  # without that migration, there are no steps
-                raise
+        self.load()
 
     @async_unsafe
     def _begin(self, kind: StepKind, name: str) -> Record | None:
