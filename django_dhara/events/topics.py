@@ -288,8 +288,9 @@ def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float,
     )
     count = 0
     # Do not stop at an empty batch: a concurrent replay may have just enqueued those events, and more may remain.
-    while missed_events.exists():
-        count += _replay_batch(missed_events, subscriber, topic.backend, alias)
+    with sql.explain_setup_errors(database):
+        while missed_events.exists():
+            count += _replay_batch(missed_events, subscriber, topic.backend, alias)
     return count
 
 

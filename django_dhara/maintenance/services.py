@@ -67,5 +67,5 @@ def _tick_if_due(service: Service, session: Session) -> None:
     except (Disconnected, Busy, psycopg.Error) as error:
         if isinstance(error, Disconnected) and error.is_shortage:
             service.on_shortage()
-        reason = "it is not fully migrated; run `manage.py migrate`" if is_not_migrated(error) else error
+        reason = "the database is not fully migrated; run `manage.py migrate`" if is_not_migrated(error) else error
         log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=reason)

@@ -168,7 +168,7 @@ def revive_with(database: str, task_id: UUID, arguments: Mapping[str, Any], by: 
     """Implement `revive(arguments=...)`."""
     if not isinstance(arguments, Mapping):
         raise TypeError(f"arguments must map the names of parameters to values, not be a {type(arguments).__name__}.")
-    with transaction.atomic(using=database):
+    with transaction.atomic(using=database), sql.explain_setup_errors(database):
         if locked := lock_task(database, task_id):
             correct(locked, arguments, by=payload.check_text(by, "by", max_length=200), from_step=from_step)
     return bool(locked)

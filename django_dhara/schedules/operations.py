@@ -73,9 +73,9 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
     from django_dhara.models import Schedule
 
     def look(alias: str) -> Schedule | None:
-        return (
-            Schedule.objects.using(get_dhara_backend(alias).settings.database).filter(backend=alias, name=name).first()
-        )
+        database = get_dhara_backend(alias).settings.database
+        with sql.explain_setup_errors(database):
+            return Schedule.objects.using(database).filter(backend=alias, name=name).first()
 
     if schedule := shards.search(_backends_with(name, backend), look, shards.database_of):
         return schedule
@@ -161,4 +161,5 @@ def _get_schedule_id(name: str, backend: DharaBackend) -> int:
     from django_dhara.models import Schedule
 
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
-    return rows.values_list("id", flat=True).first() or 0
+    with sql.explain_setup_errors(rows.db):
+        return rows.values_list("id", flat=True).first() or 0

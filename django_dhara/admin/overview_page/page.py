@@ -37,6 +37,7 @@ from django_dhara.humanize import (
 from django_dhara.models import Queue
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, AttentionItem, History, Overview, WorkerInfo
+from django_dhara.tasks.shards import database_of
 
 _LABELS = {
     "5m": gettext_lazy("5 min"),
@@ -68,7 +69,8 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     if readings := shard_table.read_shards():
         context["shards"] = shard_table.build_table(readings, context["database"], time_range.name)
         if trouble := shard_table.trouble_of(context["database"], readings):
-            return {**context, "trouble": trouble}
+            unmigrated = {database_of(shard) for shard, reading in readings.items() if reading.is_not_migrated}
+            return {**context, "trouble": trouble, "is_not_migrated": context["database"] in unmigrated}
     try:
         overview = stats.overview(databases.selected_alias(request), None, time_range)
     except Error as error:

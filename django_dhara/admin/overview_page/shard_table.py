@@ -24,6 +24,7 @@ from django_dhara.admin.links import link_or_text
 from django_dhara.admin.overview_page.tables import Cell, Table
 from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format_name
 from django_dhara.conf.shards import sharded_backends
+from django_dhara.database.sql import is_not_migrated
 from django_dhara.humanize import format_capped_count, format_number, format_rate
 from django_dhara.stats import COUNT_LIMIT, Overview
 from django_dhara.tasks.shards import database_of
@@ -41,6 +42,7 @@ class Reading(NamedTuple):
     at: float
     overview: Overview | None = None
     trouble: str = ""
+    is_not_migrated: bool = False
 
 
 class _Read(Future[Reading]):
@@ -84,7 +86,7 @@ def _read(read: _Read, shard: str, database: str) -> None:
             connections.close_all()
     except Error as error:
         log_lines.DATABASE_SKIPPED.log_throttled(shard, database=database, reason=error)
-        read.set_result(Reading(monotonic(), trouble=type(error).__name__))
+        read.set_result(Reading(monotonic(), trouble=type(error).__name__, is_not_migrated=is_not_migrated(error)))
     except Exception as error:  # noqa: BLE001 - the request that waits for this read raises it
         read.set_exception(error)
     else:
