@@ -123,7 +123,7 @@ def claim_by_id(execute, task):
 
 
 def read_key(execute, task, *, fifo=False, last_scan=None):
-    return Capacities(execute, task.backend, {"pdf": Rule(5, fifo=fifo)}, ["pdf"], last_scan=last_scan)
+    return Capacities(execute, task.backend, {"pdf": Rule(5, fifo=fifo)}, ["pdf"], last_scan=last_scan or LastScan())
 
 
 def add_key(task):

@@ -50,9 +50,11 @@ def test_reaper_started_after_an_outage_rescues_nothing_for_one_lease(db):
 
 def test_after_a_shortage_expired_leases_are_renewed_for_one_lease_and_then_rescued_again(db, monkeypatch):
     now, rescued = 100, []
-    monkeypatch.setattr("django_dhara.maintenance.pruner.monotonic", lambda: now)
+    monkeypatch.setattr("django_dhara.maintenance.reaper.monotonic", lambda: now)
     reaper = a_reaper(sweep_seconds=0.0)
-    monkeypatch.setattr(reaper, "_check_in", lambda execute: ReaperCheckIn(time() + 3600, 0.0, True))
+    monkeypatch.setattr(
+        "django_dhara.lifecycle.check_in_reaper", lambda *args, **kwargs: ReaperCheckIn(time() + 3600, 0.0, True)
+    )
     reaper.on_shortage()
     for _ in range(5):
         task = a_task(State.RUNNING, lease_until=ago(60))

@@ -85,4 +85,4 @@ def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):
     migrate(connection, [("dhara", "0010_held_indexes")])
     assert migrate_with_cuts(connection, [("dhara", "0009_held_columns")]) > 4
     migrate(connection, BEFORE_HELD)
-    assert [result.state for result in enqueued()] == ["PENDING", "CANCELED", "CANCELED"]
+    assert database.rows("SELECT state FROM dhara_task ORDER BY id") == [("PENDING",), ("CANCELED",), ("CANCELED",)]
