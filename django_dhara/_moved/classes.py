@@ -9,6 +9,8 @@ from time import monotonic
 from types import ModuleType
 from typing import Any
 
+from django.utils.module_loading import import_string
+
 from django_dhara._moved.members import KEYWORDS, MEMBERS
 
 
@@ -51,7 +53,16 @@ def _locate(start: object, path: str) -> tuple[Any, str]:
 
 
 def _forward(path: str) -> Any:
+    if path.startswith("_moved."):
+        return _adapter(path)
     return property(lambda self: getattr(*_locate(self, path)), lambda self, new: setattr(*_locate(self, path), new))
+
+
+def _adapter(path: str) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return import_string(f"django_dhara.{path.removesuffix('()')}")(*args, **kwargs)
+
+    return call if path.endswith("()") else property(call)
 
 
 def _with_old_keywords(function: Callable[..., Any], keywords: dict[str, str]) -> Callable[..., Any]:

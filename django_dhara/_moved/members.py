@@ -1,6 +1,7 @@
 """The members and parameters of released classes and functions that were renamed. All paths are below the package."""
 
-#: For each class, the old names and their new names. A new name can be a path from the instance.
+#: For each class, the old names and their new names. A new name can be a path from the instance. A path that starts
+#: with `_moved.` names an adapter, which is given the instance, and ends with `()` if it stands for a method.
 MEMBERS = {
     "admin.queue_pages.queue_admin:FormattedQueue": {
         "may_see": "may_view_tasks",
@@ -29,7 +30,7 @@ MEMBERS = {
     "doctor.context:DatabaseContext": {"of_backends": "backend_contexts"},
     "doctor.finding:ProblemType": {"seen": "finding"},
     "lifecycle.claim:QueueSelection": {"takes": "includes"},
-    "limits.capacity:Capacities": {"share_out": "allocate"},
+    "limits.capacity:Capacities": {"is_migrated": "_moved.old_tables.is_migrated", "share_out": "allocate"},
     "limits.claim_planner:LimitClaimer": {
         "goes_on": "has_work_within",
         "look": "scan",
@@ -47,6 +48,7 @@ MEMBERS = {
     "management.migration_history:History": {"keep": "save_digests", "troubles": "find_problems"},
     "management.terminal:Terminal": {"key": "read_key", "taken": "full_screen"},
     "run.async_executor:AsyncExecutor": {"ground": "location"},
+    "pruning.cleanup:TaskTable": {"exists": "_moved.old_tables.task_table_exists()"},
     "run.child_process:ChildProcess": {"ask": "request_stack", "lives": "is_alive", "problem": "wait_until_ready"},
     "run.executors:Executor": {"ground": "location", "place": "get_traceback"},
     "run.process_executor:ProcessExecutor": {"place": "get_traceback"},

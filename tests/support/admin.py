@@ -79,19 +79,9 @@ def second_database(transactional_db, settings):
     """An alias `queue` for the same database, with separate Dhara tables in their own schema."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE SCHEMA second")
-        for table in (
-            "task",
-            "attempt",
-            "worker",
-            "queue",
-            "command",
-            "minute",
-            "quarter",
-            "schedule",
-            "slot",
-            "event",
-        ):
-            cursor.execute(f"CREATE TABLE second.dhara_{table} (LIKE public.dhara_{table} INCLUDING ALL)")
+        for table in connection.introspection.table_names():
+            if table.startswith("dhara_"):
+                cursor.execute(f"CREATE TABLE second.{table} (LIKE public.{table} INCLUDING ALL)")
     options = {**connection.settings_dict.get("OPTIONS", {}), "options": "-c search_path=second"}
     far = type(connections["default"])({**connection.settings_dict, "OPTIONS": options}, "queue")
     # Connect before registering the alias, because tests may not connect to an alias that they have not declared.

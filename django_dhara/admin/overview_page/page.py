@@ -22,6 +22,7 @@ from django_dhara.admin.lists import database_choices
 from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name
+from django_dhara.database.sql import is_not_migrated
 from django_dhara.humanize import (
     NAME_BEGINS,
     NAME_ENDS,
@@ -36,6 +37,7 @@ from django_dhara.humanize import (
 from django_dhara.models import Queue
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, AttentionItem, History, Overview, WorkerInfo
+from django_dhara.tasks.shards import database_of
 
 _LABELS = {
     "5m": gettext_lazy("5 min"),
@@ -67,11 +69,12 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     if readings := shard_table.read_shards():
         context["shards"] = shard_table.build_table(readings, context["database"], time_range.name)
         if trouble := shard_table.trouble_of(context["database"], readings):
-            return {**context, "trouble": trouble}
+            unmigrated = {database_of(shard) for shard, reading in readings.items() if reading.is_not_migrated}
+            return {**context, "trouble": trouble, "is_not_migrated": context["database"] in unmigrated}
     try:
         overview = stats.overview(databases.selected_alias(request), None, time_range)
     except Error as error:
-        return {**context, "trouble": type(error).__name__}
+        return {**context, "trouble": type(error).__name__, "is_not_migrated": is_not_migrated(error)}
     return {**context, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
 
 
