@@ -202,7 +202,8 @@ def warn_if_other_transaction(connection: BaseDatabaseWrapper) -> None:
         if other.in_atomic_block:
             warnings.warn(
                 f"A transaction is open on {other.alias!r}, but this task is enqueued on {connection.alias!r}: "
-                f"a rollback will not remove the task. Use atomic(using={connection.alias!r}).",
+                f"a rollback will not remove the task. Use atomic(using={connection.alias!r}). "
+                "If that transaction only reads, you can filter this warning.",
                 AliasWarning,
                 stacklevel=_caller_stacklevel(),
             )

@@ -56,6 +56,18 @@ SOURCES = {
     if typing.TYPE_CHECKING:
         from celery import Celery
 """,
+    "connections": """
+    from django.db import connection
+    connection.execute_wrappers.append(print)  # W144
+    with connection.execute_wrapper(print):  # W144
+        add.delay()
+    with transaction.atomic(using="replica"):
+        add.delay()  # W144
+        with transaction.atomic():
+            add.delay()
+    with transaction.atomic("default"):
+        add.delay()
+""",
     "variables": """
     result = add.delay()
     result.backend  # W141
@@ -389,8 +401,9 @@ def test_the_tag_includes_the_checks_of_the_settings(app, settings):
 def test_the_project_has_to_decide_on_sizes_and_loggers(app, settings, monkeypatch):
     backend = {"BACKEND": "django_dhara.backend.DharaBackend"}
     settings.TASKS = {"default": backend}
-    monkeypatch.setitem(settings.LOGGING, "loggers", {"celery": {"handlers": ["file"]}})
-    assert [message.id for message in check_settings()] == ["dhara.W149"] * 3
+    loggers = "celery", "celery.app.trace", "celery.task", "celery_once"
+    monkeypatch.setitem(settings.LOGGING, "loggers", {name: {"handlers": ["file"]} for name in loggers})
+    assert [message.id for message in check_settings()] == ["dhara.W149"] * 4
     settings.TASKS = {"default": backend | {"OPTIONS": {"MAX_PAYLOAD_BYTES": 10**7, "MAX_RESULT_BYTES": 1000}}}
     settings.LOGGING["loggers"]["django_dhara"] = {}
     assert [*check_settings()] == []

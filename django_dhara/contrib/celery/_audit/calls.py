@@ -151,6 +151,22 @@ def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Findi
         yield Finding("W144", difference, "Enqueue it after the transaction has ended.")
 
 
+def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
+    database = _lookup.get_backend().settings.database
+    is_appended = method_of(node) in ("append", "insert") and "execute_wrappers" in ast.unparse(node.func)
+    if is_appended or method_of(node) == "execute_wrapper":
+        difference = f"Enqueues and results are queries on {database!r}, so they pass through its execute wrappers."
+        yield Finding("W144", difference, "If this one objects to queries, exempt those with 'dhara' or 'pg_notify'.")
+    elif _enqueues(module, node) and (blocks := _transactions(module, node)):
+        heads = (head for block in blocks for head in getattr(block, "items", getattr(block, "decorator_list", ())))
+        calls: list[Any] = [getattr(head, "context_expr", head) for head in heads]
+        aliases = [_argument(call, 0, "using") for call in calls if method_of(call) == "atomic"]
+        names = [_text(module, alias) if alias else DEFAULT_DB_ALIAS for alias in aliases]
+        if (all(names) or len(connections.settings) > 1) and len(names) >= len(blocks) and database not in names:
+            difference = f"Unless this transaction is on {database!r}, the enqueue gives an AliasWarning."
+            yield Finding("W144", difference, "As in Celery, a rollback keeps the task. You can filter that warning.")
+
+
 def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
     if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
         return
@@ -231,6 +247,7 @@ RULES = (
     (ast.Compare, check_state),
     (ast.Call, check_schedule),
     (ast.Call, check_wait),
+    (ast.Call, check_connection),
     (ast.Raise | ast.Expr, check_rollback),
     (ast.FunctionDef, check_override),
     (ast.Attribute | ast.Call, check_threads),

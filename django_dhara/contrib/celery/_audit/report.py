@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -50,9 +51,10 @@ def _check_logging() -> Iterator[CheckMessage]:
         hint = f"To prevent that, give the logger {name!r} its own handlers and 'propagate': False."
         yield Warning("Django mails the ADMINS about each task that fails.", hint=hint, id="dhara.W149")
     loggers: Any = (settings.LOGGING or {}).get("loggers", {})
-    if loggers.get("celery", {}).get("handlers") and "django_dhara" not in loggers:
-        hint = f"Also add its handlers to 'django_dhara' and {name!r}."
-        yield Warning("A worker's own messages do not go to the logger 'celery'.", hint=hint, id="dhara.W149")
+    for logger in () if "django_dhara" in loggers else loggers:
+        if logger.split(".")[0] == "celery" and logger != "celery.task" and loggers[logger].get("handlers"):
+            hint = f"Also add its handlers to 'django_dhara' and {name!r}. Their records have other texts and fields."
+            yield Warning(f"A worker's own messages do not go to the logger {logger!r}.", hint=hint, id="dhara.W149")
 
 
 def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
@@ -61,15 +63,19 @@ def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
     nodes: list[Any] = module.nodes
     found = {
         (node.lineno, finding)
-        for kind, rule in _RULES
         for node in nodes
-        if isinstance(node, kind)
+        for rule in _rules_for(node.__class__)
         for finding in _apply(rule, module, node)
     }
     shown_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
     for line, finding in sorted(found):
         if CHECKED not in lines[line - 1]:
             yield Warning(finding.difference, finding.remedy, f"{shown_path}:{line}", f"dhara.{finding.id}")
+
+
+@cache
+def _rules_for(cls: type) -> list[Any]:
+    return [rule for kind, rule in _RULES if issubclass(cls, kind)]
 
 
 def _apply(rule: Any, module: Module, node: Any) -> Iterator[Finding]:
@@ -96,7 +102,8 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
     options = _lookup.get_backend().settings
     differences = (
         "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
-        "Workers use threads. Start them with --processes if tasks are not thread-safe, or must be killed.",
+        "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
+        "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
         f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
