@@ -1,7 +1,5 @@
 """Rows of durable tasks, for the tests of the pages, the API, searches and metrics."""
 
-from django.db import connection
-
 from django_dhara.models import Step
 from django_dhara.steps.running.steps import FOREVER
 from tests.support.rows import a_task, ago, ahead
@@ -19,9 +17,3 @@ def a_waiting_task(name="paid", kind="MESSAGE", timeout=None, state="PENDING", *
     task = a_task(state, **{"snoozed": 1, "lease": 1, **times, **columns})
     a_step(task, name, kind, "OPEN", age=30, deadline=timeout and ahead(timeout))
     return task
-
-
-def without_steps():
-    """Revert to the schema without steps, until the test's transaction is rolled back."""
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_step")

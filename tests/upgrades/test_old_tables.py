@@ -167,7 +167,7 @@ def test_commands_work_or_ask_to_migrate(crews, database, make_tables):
     database.add("add", 1)
     for name in {name for name, app in get_commands().items() if app == "django_dhara"} - NOT_TRIED:
         command = crews["present"].run(name, *ARGUMENTS.get(name, ()))
-        advice = "migrations .* missing" if name == "dhara_health" else "manage.py (dhara_)?migrate"
+        advice = "manage.py (dhara_)?migrate"
         assert command.ends(60) == 0 or re.search(advice, command.log), (name, command.log)
         assert "Traceback" not in command.log
     assert database.rows("SELECT state, lease FROM dhara_task") == [("PENDING", 0)]
