@@ -76,7 +76,7 @@ def _with_old_keywords(function: Callable[..., Any], keywords: dict[str, str]) -
 
 def _make_flags_writable(cls: Any) -> None:
     def set_flag(reason: str, run: Any, is_set: bool) -> None:
-        (run.stop_reasons.add if is_set else run.stop_reasons.discard)(reason)
+        run.stop_reasons = run.stop_reasons | {reason} if is_set else run.stop_reasons - {reason}
 
     @wraps(initialize := cls.__init__)
     def with_flags(run: Any, *args: Any, **kwargs: Any) -> None:

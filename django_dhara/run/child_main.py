@@ -335,9 +335,9 @@ class Child:
     def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
         run.at_risk = at_risk
         if stopping:
-            run.stop_reasons.add(Stop.DRAINING)
+            run.stop_reasons |= {Stop.DRAINING}
         if should_stop and not run.canceled:
-            run.stop_reasons.add(Stop.CANCELED)
+            run.stop_reasons |= {Stop.CANCELED}
             if run.is_async:
                 self._cancel_coroutine()
             else:

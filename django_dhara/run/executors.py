@@ -266,7 +266,7 @@ def start_function(call: Callable[[Run], Outcome], run: Run) -> Outcome:
 
 def should_start(run: Run, now: float) -> bool:
     """Whether the run should still start: its lease cannot have expired, and it is neither canceled nor abandoned."""
-    return now <= run.lease_ends and not run.canceled and not run.abandoned
+    return now <= run.lease_ends and not (run.stop_reasons and (run.canceled or run.abandoned))
 
 
 def record_start(run: Run) -> bool:

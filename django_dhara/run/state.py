@@ -115,7 +115,7 @@ class Run:
     #: then stops renewing the lease.
     is_hopeless: bool = False
     #: Why the function should stop. In a worker, only `ClaimedRuns` adds a reason.
-    stop_reasons: set[Stop] = field(default_factory=set)
+    stop_reasons: frozenset[Stop] = frozenset()
     #: True if the database is unreachable, which means that the lease may expire even though this worker is alive.
     at_risk: bool = False
     #: True if the run has exceeded its timeout and the task will be retried.

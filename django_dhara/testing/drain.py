@@ -429,7 +429,7 @@ async def _aexecute(run: SimulatedRun) -> Outcome:
     run.cancel_coroutine = partial(task.get_loop().call_soon_threadsafe, task.cancel)
     _, pending = await asyncio.wait({task}, timeout=run.timeout)
     if pending:
-        run.stop_reasons.add(Stop.TIMED_OUT)
+        run.stop_reasons |= {Stop.TIMED_OUT}
         task.cancel()
     try:
         return await task

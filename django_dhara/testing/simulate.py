@@ -41,7 +41,7 @@ def simulate_shutdown(context: Context | None = None, /, *, interrupt: bool = Fa
         RuntimeError: no task is running, and no context was given.
     """
     run = _find_run(context, "simulate_shutdown")
-    run.stop_reasons.add(Stop.DRAINING)
+    run.stop_reasons |= {Stop.DRAINING}
     if interrupt:
         run.is_interrupted = True
         run.stop_reasons |= {Stop.INTERRUPTED, Stop.LEASE_LOST}
@@ -66,7 +66,7 @@ def simulate_cancel(context: Context | None = None, /) -> None:
     run = _find_run(context, "simulate_cancel")
     if not run.claim.cancel_requested:  # a worker is notified only of the first cancellation request
         run.claim.cancel_requested = True
-        run.stop_reasons.add(Stop.CANCELED)
+        run.stop_reasons |= {Stop.CANCELED}
         if run.cancel_coroutine is not None:
             run.cancel_coroutine()
 

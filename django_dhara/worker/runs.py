@@ -104,7 +104,7 @@ class ClaimedRuns:
         return [run for run, phase in self._phases.copy().items() if phase in phases]
 
     def _move(self, run: Run, new: Phase) -> None:
-        old = self.phase_of(run)
+        old = self._phases.get(run, Phase.DONE)
         if new not in NEXT_PHASES[old]:
             raise IllegalTransition(f"The run of task {run.claim.id} cannot go from {old} to {new}.")
         if new is Phase.DONE:
@@ -165,7 +165,7 @@ class ClaimedRuns:
 
     def _end(self, run: Run, outcome: Outcome) -> None:
         """active, suspended or overdue -> ended; lost -> done."""
-        if run.lost:
+        if Stop.LEASE_LOST in run.stop_reasons:
             self._move(run, Phase.DONE)
             return
         if (seconds := run.seconds) is not None:
@@ -205,7 +205,7 @@ class ClaimedRuns:
         `Commands` calls this. A run that has not started is handed back when its turn comes. A coroutine or a child
         process gets CancelledError, and a function on a thread sees `context.canceled`.
         """
-        run.stop_reasons.add(Stop.CANCELED)
+        run.stop_reasons |= {Stop.CANCELED}
         self.dispatcher.cancel(run)
 
     def renewed(self, run: Run, lease_ends: float) -> None:
@@ -217,7 +217,7 @@ class ClaimedRuns:
         `Leases` calls this when a renewal is refused. It leaves ENDED runs to the `Settler`.
         """
         self._move(run, Phase.LOST if self.phase_of(run) in (Phase.ACTIVE, Phase.OVERDUE) else Phase.DONE)
-        run.stop_reasons.add(Stop.LEASE_LOST)
+        run.stop_reasons |= {Stop.LEASE_LOST}
         self.endings.pop(run, None)
         self.dispatcher.cancel(run)
 
@@ -234,7 +234,7 @@ class ClaimedRuns:
 
     def _time_out(self, run: Run) -> None:
         """active -> overdue; lost -> done. A child is killed, a coroutine is canceled, and a thread is replaced."""
-        run.stop_reasons.add(Stop.TIMED_OUT)
+        run.stop_reasons |= {Stop.TIMED_OUT}
         executor = self.dispatcher.executor_of(run)
         build_outcome = partial(self._build_timeout_outcome, run, executor.get_traceback(run))
         if not executor.replace(run):
@@ -273,14 +273,14 @@ class ClaimedRuns:
         """Hand back the tasks that have not started, and notify running functions that the worker is stopping."""
         self._hand_back([*self._in_phase(Phase.SUSPENDED), *self.dispatcher.take_back()])
         for run in self._in_phase(*WITH_SLOT):
-            run.stop_reasons.add(Stop.DRAINING)
+            run.stop_reasons |= {Stop.DRAINING}
 
     def release(self) -> None:
         """End all runs. Running functions are interrupted, and any outcome they return later is ignored."""
         self.drain()
         for run in self._in_phase(*WITH_SLOT):
             executor = self.dispatcher.executor_of(run)
-            run.stop_reasons.add(Stop.INTERRUPTED)  # before `started` is read; see `executors.try_mark_started`
+            run.stop_reasons |= {Stop.INTERRUPTED}  # before `started` is read; see `executors.try_mark_started`
             self._end(run, HandedBack() if run.started is None else execution.interrupt(run))
             executor.stop(run)
 

@@ -240,7 +240,7 @@ class Settler:
         """
         use_fast_path = not self._logs_runs and not has_active_receivers(task_finished, INFO)
         for run, result in zip(runs, results, strict=False):
-            if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
+            if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.stop_reasons:
                 self._settled += 1
                 self._recorder.add_completed(run, self._runs.forget(run).seconds)
                 self._listener.settled(run.claim, State.COMPLETED)
