@@ -14,7 +14,7 @@ from django.db.models import Model, QuerySet
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, reverse
+from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -63,6 +63,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             if isinstance(pattern, URLPattern):
                 pattern.callback = asks_to_migrate(self._needs_postgresql(pattern.callback))
         return patterns
+
+    def admin_path(self, route: str, view: Callable[..., Any], name: str, **kwargs: Any) -> URLPattern:
+        """Return the URL pattern of a view, protected by `admin_view()`. The view also receives `kwargs`."""
+        return path(route, self.admin_site.admin_view(view), kwargs, name)
 
     def _needs_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
         notice_view = self.admin_site.admin_view(self._unsupported_view)

@@ -68,14 +68,12 @@ class DeadLettersAdmin(ReadOnlyAdmin):
     """The dead letter views. Their URLs are nested under the task list."""
 
     def get_urls(self) -> list[Any]:
-        views: list[tuple[str, Any, str]] = [
-            ("dead/", self.dead_view, "dead"),
-            ("dead/group/", self.dead_group_view, "dead_group"),
-            ("dead/group/discard/", self.dead_discard_view, "dead_discard"),
-        ]
         urls = [
-            path(route, self.admin_site.admin_view(self._redirect_on_timeout(view)), name=f"dhara_task_{name}")
-            for route, view, name in views
+            self.admin_path("dead/", self._redirect_on_timeout(self.dead_view), "dhara_task_dead"),
+            self.admin_path("dead/group/", self._redirect_on_timeout(self.dead_group_view), "dhara_task_dead_group"),
+            self.admin_path(
+                "dead/group/discard/", self._redirect_on_timeout(self.dead_discard_view), "dhara_task_dead_discard"
+            ),
         ]
         # The admin's index page links to the list of groups by a URL name that Django chooses (see entries.py), so
         # register the view under that name as well.

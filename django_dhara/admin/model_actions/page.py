@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signing import BadSignature
 from django.forms.widgets import Media
 from django.http import HttpRequest, HttpResponse
-from django.urls import path, reverse
+from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import links
@@ -42,8 +42,10 @@ class ProgressAdmin(ReadOnlyAdmin):
     """Adds the progress page to the task pages."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.progress_view)
-        return [path("progress/<str:signed>/", view, name="dhara_task_progress"), *super().get_urls()]
+        return [
+            self.admin_path("progress/<str:signed>/", self.progress_view, "dhara_task_progress"),
+            *super().get_urls(),
+        ]
 
     def progress_view(self, request: HttpRequest, signed: str) -> HttpResponse:
         return serve(request, signed, partial(self._render_progress, signed))

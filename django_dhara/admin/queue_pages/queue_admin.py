@@ -13,7 +13,6 @@ from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -49,10 +48,9 @@ class QueueAdmin(DetailAdmin):
     list_filter = ()
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.button_view)
         return [
-            path("<path:object_id>/pause/", view, {"paused": True}, "dhara_queue_pause"),
-            path("<path:object_id>/resume/", view, {"paused": False}, "dhara_queue_resume"),
+            self.admin_path("<path:object_id>/pause/", self.button_view, "dhara_queue_pause", paused=True),
+            self.admin_path("<path:object_id>/resume/", self.button_view, "dhara_queue_resume", paused=False),
             *super().get_urls(),
         ]
 

@@ -11,7 +11,6 @@ from django.contrib import messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import Error
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
@@ -51,8 +50,8 @@ class CorrectAdmin(RunAdmin):
     """Provides "Correct and retry", under the guards of "Run a task"."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(require_http_methods(["GET", "HEAD", "POST"])(self.correct_view))
-        return [path("<uuid:task_id>/correct/", view, name="dhara_task_correct"), *super().get_urls()]
+        view = require_http_methods(["GET", "HEAD", "POST"])(self.correct_view)
+        return [self.admin_path("<uuid:task_id>/correct/", view, "dhara_task_correct"), *super().get_urls()]
 
     def correct_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Correct and retry", or "" if that does not apply or is not available to the user."""

@@ -13,7 +13,6 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import TextField, Value
 from django.db.models.functions import Cast, Coalesce
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
@@ -48,13 +47,10 @@ class RunAdmin(ReadOnlyAdmin):
     """Provides "Run a task" and "Edit and run again"."""
 
     def get_urls(self) -> list[Any]:
-        run, edit = (
-            self.admin_site.admin_view(require_http_methods(["GET", "HEAD", "POST"])(view))
-            for view in (self.run_view, self.edit_view)
-        )
+        form_view = require_http_methods(["GET", "HEAD", "POST"])
         return [
-            path("run/", run, name="dhara_task_run"),
-            path("<uuid:task_id>/edit/", edit, name="dhara_task_edit"),
+            self.admin_path("run/", form_view(self.run_view), "dhara_task_run"),
+            self.admin_path("<uuid:task_id>/edit/", form_view(self.edit_view), "dhara_task_edit"),
             *super().get_urls(),
         ]
 

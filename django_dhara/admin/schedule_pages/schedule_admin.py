@@ -12,7 +12,6 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -200,12 +199,10 @@ class ScheduleAdmin(EditingAdmin):
     # The detail page
 
     def get_urls(self) -> list[Any]:
-        edit_view = self.admin_site.admin_view(self.edit_view)
-        button_view = self.admin_site.admin_view(self.button_view)
         return [
-            path("<path:object_id>/edit/", edit_view, name="dhara_schedule_edit"),
+            self.admin_path("<path:object_id>/edit/", self.edit_view, "dhara_schedule_edit"),
             *(
-                path(f"<path:object_id>/{verb}/", button_view, {"verb": verb}, f"dhara_schedule_{verb}")
+                self.admin_path(f"<path:object_id>/{verb}/", self.button_view, f"dhara_schedule_{verb}", verb=verb)
                 for verb in ACTIONS
             ),
             *super().get_urls(),

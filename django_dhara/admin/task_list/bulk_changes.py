@@ -16,7 +16,7 @@ from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, JsonResponse
 from django.template.loader import render_to_string
-from django.urls import path, reverse
+from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -141,12 +141,11 @@ class BulkChangeAdmin(DetailAdmin):
         return changes
 
     def get_urls(self) -> list[Any]:
-        views = {"step": self.step_view, "stop": self.stop_view}
-        urls = [
-            path(f"<uuid:change_id>/{key}/", self.admin_site.admin_view(view), name=f"dhara_bulkchange_{key}")
-            for key, view in views.items()
+        return [
+            self.admin_path("<uuid:change_id>/step/", self.step_view, "dhara_bulkchange_step"),
+            self.admin_path("<uuid:change_id>/stop/", self.stop_view, "dhara_bulkchange_stop"),
+            *super().get_urls(),
         ]
-        return [*urls, *super().get_urls()]
 
     # Columns of the list page
 

@@ -11,7 +11,6 @@ from uuid import UUID
 from django.core.exceptions import PermissionDenied
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse
-from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -42,8 +41,7 @@ class RunLogAdmin(TaskPageAdmin):
     """Provides the context and the refresh view of the section."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.log_view)
-        return [path("<uuid:task_id>/log/", view, name="dhara_task_log"), *super().get_urls()]
+        return [self.admin_path("<uuid:task_id>/log/", self.log_view, "dhara_task_log"), *super().get_urls()]
 
     def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         if not self.may_see_logs(request):

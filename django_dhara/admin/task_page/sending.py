@@ -10,7 +10,6 @@ from django.contrib import messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
-from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -64,8 +63,7 @@ class SendAdmin(ReadOnlyAdmin):
     """Provides the page behind the Send button of a task."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.send_view)
-        return [path("<uuid:task_id>/send/", view, name="dhara_task_send"), *super().get_urls()]
+        return [self.admin_path("<uuid:task_id>/send/", self.send_view, "dhara_task_send"), *super().get_urls()]
 
     def may_send(self, request: HttpRequest) -> bool:
         return request.user.has_perm("dhara.send_message") and self.has_view_permission(request)

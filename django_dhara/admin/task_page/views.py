@@ -9,7 +9,6 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import path
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.readonly import ReadOnlyAdmin
@@ -26,17 +25,13 @@ class TaskPageAdmin(ReadOnlyAdmin):
     """Provides the download, refresh and stack views for a task's detail page."""
 
     def get_urls(self) -> list[Any]:
-        views: list[tuple[str, Any, str]] = [
-            ("document/<str:document>/", self.document_view, "document"),
-            ("live/", self.live_view, "live"),
-            ("stack/", self.stack_view, "stack"),
-            ("stack/<int:command>/", self.answer_view, "answer"),
+        return [
+            self.admin_path("<uuid:task_id>/document/<str:document>/", self.document_view, "dhara_task_document"),
+            self.admin_path("<uuid:task_id>/live/", self.live_view, "dhara_task_live"),
+            self.admin_path("<uuid:task_id>/stack/", self.stack_view, "dhara_task_stack"),
+            self.admin_path("<uuid:task_id>/stack/<int:command>/", self.answer_view, "dhara_task_answer"),
+            *super().get_urls(),
         ]
-        urls = [
-            path(f"<uuid:task_id>/{route}", self.admin_site.admin_view(view), name=f"dhara_task_{name}")
-            for route, view, name in views
-        ]
-        return [*urls, *super().get_urls()]
 
     def may_see_stacks(self, request: HttpRequest) -> bool:
         has_permission = request.user.has_perm("dhara.view_stacks")

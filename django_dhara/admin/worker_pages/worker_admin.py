@@ -14,7 +14,6 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -243,10 +242,11 @@ class WorkerAdmin(DetailAdmin):
     # The detail page
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.button_view)
         return [
-            path("<uuid:worker_id>/drain/", view, {"verb": Command.Verb.DRAIN}, "dhara_worker_drain"),
-            path("<uuid:worker_id>/stacks/", view, {"verb": Command.Verb.STACKS}, "dhara_worker_stacks"),
+            self.admin_path("<uuid:worker_id>/drain/", self.button_view, "dhara_worker_drain", verb=Command.Verb.DRAIN),
+            self.admin_path(
+                "<uuid:worker_id>/stacks/", self.button_view, "dhara_worker_stacks", verb=Command.Verb.STACKS
+            ),
             *super().get_urls(),
         ]
 
