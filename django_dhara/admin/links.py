@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
@@ -21,6 +22,16 @@ def admin_url(site: str | None, view: str, *arguments: Any) -> str:
         return reverse(f"admin:dhara_{view}", args=arguments, current_app=site)
     except NoReverseMatch:
         return ""
+
+
+def with_query(url: str, parameters: Mapping[str, Any]) -> str:
+    """Add query parameters to a URL. An empty URL stays empty."""
+    return f"{url}?{urlencode(parameters)}" if url and parameters else url
+
+
+def task_list_url(site: str | None, alias: str, **filters: Any) -> str:
+    """Return the URL of a database's task list, or "" if `site` is None or does not have that list."""
+    return with_query(admin_url(site, "task_changelist"), filters | databases.query_params(alias)) if site else ""
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
@@ -58,8 +69,7 @@ class Links:
         return f"?{urlencode({'range': key, **self._database_params})}"
 
     def _build_url(self, view: str, filters: dict[str, str], *arguments: Any) -> str:
-        url, query = admin_url(self._site, view, *arguments), urlencode({**filters, **self._database_params})
-        return f"{url}?{query}" if url and query else url
+        return with_query(admin_url(self._site, view, *arguments), filters | self._database_params)
 
     def of(self, item: AttentionItem) -> tuple[str, str]:
         """Return the URL and title of the page where the user can deal with a problem listed on the overview."""

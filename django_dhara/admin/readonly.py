@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, ClassVar
-from urllib.parse import urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -19,6 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
+from django_dhara.admin.links import with_query
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
 from django_dhara.admin.text import visible
@@ -167,8 +167,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             more: the labels and URLs of the intermediate pages.
             query: query parameters for the URL of the list.
         """
-        list_url = f"{self.changelist_url}?{urlencode(query)}" if query else self.changelist_url
-        links = [(capfirst(str(self.opts.verbose_name_plural)), list_url), *more]
+        links = [(capfirst(str(self.opts.verbose_name_plural)), with_query(self.changelist_url, query)), *more]
         return {"links": links}
 
     @property

@@ -5,19 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path, reverse
+from django.urls import path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara import search
-from django_dhara.admin import databases
+from django_dhara.admin import databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.lists import Choice, Group, MemoryList
@@ -121,7 +120,6 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "summary": _format_summary(result),
             "more": result.number - len(result.groups),
             "max_counted": format_number(grouping.MAX_COUNTED),
-            "max_groups": grouping.MAX_GROUPS,
             "function": visible(function) if function else "",
             "chart": {"width": grouping.CHART_HOURS * (BAR_WIDTH + BAR_GAP), "height": HEIGHT, "bar": BAR_WIDTH},
         }
@@ -166,7 +164,6 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "sample": sample,
             "error_message": _error_message_context(sample),
             **self._group_actions_context(request, key, alias),
-            "all_dead": self._build_url("dead", _database_param(request)),
             "older": self._build_url("dead_group", {**parameters, **_cursor_params(page_tasks[-1])})
             if len(page) > len(page_tasks)
             else "",
@@ -224,8 +221,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         }
 
     def _build_url(self, view: str, parameters: Mapping[str, str]) -> str:
-        url = reverse(f"admin:dhara_task_{view}", current_app=self.admin_site.name)
-        return f"{url}?{urlencode(parameters)}" if parameters else url
+        return links.with_query(links.admin_url(self.admin_site.name, f"task_{view}"), parameters)
 
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         parents = [] if template == "dead" else [(_("Dead letters"), self._build_url("dead", _database_param(request)))]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Any
-from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import admin, messages
@@ -158,8 +157,7 @@ class EventAdmin(DetailAdmin):
 
     def _subscriber_row(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
         """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
-        url = links.admin_url(site, "task_changelist") if site else ""
-        url = url and f"{url}?{urlencode({'function': path})}"
+        url = links.with_query(links.admin_url(site, "task_changelist"), {"function": path}) if site else ""
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:

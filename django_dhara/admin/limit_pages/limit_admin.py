@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
-from urllib.parse import urlencode
 
-from django.conf import settings
 from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
@@ -69,7 +67,8 @@ class LimitAdmin(DetailAdmin):
         alias = databases.selected_alias(request)
         try:
             with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
-                summaries = [limits.summarize_limits(execute, backend) for backend in _backends_for_database(alias)]
+                backends = queue_data.configured_queues(alias)
+                summaries = [limits.summarize_limits(execute, backend) for backend in backends]
             timed_out = False
         except databases.TooSlow:
             summaries, timed_out = [], True
@@ -77,7 +76,7 @@ class LimitAdmin(DetailAdmin):
         return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
     def _list_context(self, request: HttpRequest, alias: str, summaries: list[LimitsSummary]) -> dict[str, Any]:
-        now, site = databases.now(alias), self.admin_site.name
+        now, site, query = databases.now(alias), self.admin_site.name, databases.query_params(alias)
         verbs = [verb for verb in ("pause", "resume") if self._has_form_permission(request, verb)]
         statuses = {
             "paused": (_("Paused"), lambda limit: limit.whole.change.pause or limit.paused_keys),
@@ -100,7 +99,7 @@ class LimitAdmin(DetailAdmin):
                 for paused_function in backend_summary.paused_functions
             ],
             "action_urls": {
-                verb: _url_with_database(links.admin_url(site, f"limit_{verb}_function"), alias) for verb in verbs
+                verb: links.with_query(links.admin_url(site, f"limit_{verb}_function"), query) for verb in verbs
             },
             "entries": [*changes.history_entries(FUNCTIONS_LOG_ID, now)],
         }
@@ -178,12 +177,9 @@ class LimitAdmin(DetailAdmin):
 
     def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
         """Return the function's dotted path, linked to the list of the function's held tasks."""
-        tasks_url = (
-            links.admin_url(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
-        )
-        return links.link_or_text(
-            tasks_url and _url_with_database(tasks_url, alias, state="HELD", function=function), format_name(function)
-        )
+        site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
+        url = links.task_list_url(site, alias, state="HELD", function=function)
+        return links.link_or_text(url, format_name(function))
 
     def _task_rows(
         self, request: HttpRequest, alias: str, tasks: Sequence[TaskUnderLimit], now: datetime
@@ -223,7 +219,7 @@ class LimitAdmin(DetailAdmin):
         if not self._has_form_permission(request, verb):
             raise PermissionDenied
         alias = databases.selected_alias(request)
-        back_url = _url_with_database(self.changelist_url, alias)
+        back_url = links.with_query(self.changelist_url, databases.query_params(alias))
         functions = {
             queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
         }
@@ -239,10 +235,8 @@ class LimitAdmin(DetailAdmin):
             context = {"title": form.title, "form": form, "back": back_url, **context}
             return self.render_page(request, "admin/dhara/form.html", context)
         elif form.is_bound:
-            level, message = (
-                messages.ERROR,
-                " ".join(visible(error) for errors in form.errors.values() for error in errors),
-            )
+            level = messages.ERROR
+            message = " ".join(visible(error) for errors in form.errors.values() for error in errors)
         else:
             return self.handle_non_post(request, back_url)
         self.message_user(request, message, level)
@@ -267,13 +261,9 @@ def _parse_limit_id(object_id: str) -> Subject | None:
     return Subject(alias, backend, limit) if alias else None
 
 
-def _backends_for_database(alias: str) -> list[str]:
-    return [backend for backend in getattr(settings, "TASKS", {}) if queue_data.database_for_backend(backend) == alias]
-
-
 def _pausable_functions(alias: str) -> Iterator[Subject]:
     """Yield every function that is imported in this process, uses a limit, or has been paused."""
-    for backend in _backends_for_database(alias):
+    for backend in queue_data.configured_queues(alias):
         limited_functions = [
             function
             for limit in limits.declared_limits(sql.on(alias), backend).values()
@@ -284,11 +274,6 @@ def _pausable_functions(alias: str) -> Iterator[Subject]:
         )
         for function in sorted({*registry.imported(backend), *limited_functions, *paused_functions}):
             yield Subject(alias, backend, function, is_function=True)
-
-
-def _url_with_database(url: str, alias: str, **filters: str) -> str:
-    query = urlencode({**filters, **databases.query_params(alias)})
-    return f"{url}?{query}" if query else url
 
 
 def _requested_key(request: HttpRequest) -> str:

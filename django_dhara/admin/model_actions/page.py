@@ -6,7 +6,6 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
-from urllib.parse import urlencode
 from uuid import UUID
 
 import django
@@ -32,7 +31,7 @@ def progress_page_url(model_admin: Any, action: str, result: TaskResult) -> str:
     """Return the URL of a task's progress on an admin site, or else the public one, or "" if there is neither."""
     grant, _report = make_grant(result, expires=EXPIRY)
     if url := links.admin_url(model_admin.admin_site.name, "task_progress", grant.sign()):
-        return f"{url}?{urlencode({'model': model_admin.opts.label_lower, 'action': action})}"
+        return links.with_query(url, {"model": model_admin.opts.label_lower, "action": action})
     with suppress(ImproperlyConfigured):
         return public_url(grant)
     return ""

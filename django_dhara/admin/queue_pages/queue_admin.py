@@ -328,9 +328,7 @@ class FormattedQueue:
 
     def _task_list_link(self, text: str, **filters: str) -> SafeString | str:
         """Return a link to the queue's tasks, with additional `filters` as query parameters."""
-        if not self._tasks_url:
-            return text
-        return format_html('<a href="{}?{}">{}</a>', self._tasks_url, urlencode({**filters, **self._query}), text)
+        return links.link_or_text(links.with_query(self._tasks_url, filters | self._query), text)
 
     @property
     def oldest(self) -> SafeString | str:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
-from urllib.parse import urlencode
 
 from django.core.paginator import Page
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin import databases, links
+from django_dhara.admin import links
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.text import (
@@ -116,9 +115,7 @@ def _option_label(name: str) -> str:
 
 def _function_link(row: Any, site: str | None) -> SafeString | str:
     """Return the name of the schedule's function, linked to the list of that function's tasks."""
-    url = links.admin_url(site, "task_changelist") if site else ""
-    query = urlencode({"function": row.function, **databases.query_params(row.database)})
-    return links.link_or_text(url and f"{url}?{query}", format_name(row.function))
+    return links.link_or_text(links.task_list_url(site, row.database, function=row.function), format_name(row.function))
 
 
 def _format_last_run(row: Any, site: str | None) -> SafeString | str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib import admin, messages
@@ -16,7 +15,6 @@ from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, JsonResponse
 from django.template.loader import render_to_string
-from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -192,26 +190,19 @@ class BulkChangeAdmin(DetailAdmin):
         }
         return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
 
-    def _task_list_url(self, change: Any, text: str) -> str:
-        parameters = {"q": text, **databases.query_params(change.database)}
-        return f"{reverse('admin:dhara_task_changelist', current_app=self.admin_site.name)}?{urlencode(parameters)}"
-
     def _changed_tasks_url(self, change: Any) -> str:
         """Return the URL of a task list that shows the changed tasks, or "" if no search can match them."""
         query = search_after_change(change)
-        return self._task_list_url(change, str(query)) if query else ""
+        return links.task_list_url(self.admin_site.name, change.database, q=str(query)) if query else ""
 
     def _progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
         verb, in_progress = _ACTIONS_BY_CHANGE.get(change.verb), is_in_progress(change)
-        urls = {key: self._view_url(key, change.pk) for key in ("step", "stop")}
         processed_count, posted_total = change.looked_at, request.POST.get("all", "")
         if posted_total.isdecimal() and len(posted_total) < 12:
             # The page posts the total with each request, so the remaining tasks do not have to be counted again.
-            remaining_count, remaining_text = (
-                max(int(posted_total) - processed_count, 0),
-                format_number(max(int(posted_total) - processed_count, 0)) if int(posted_total) else "",
-            )
+            remaining_count = max(int(posted_total) - processed_count, 0)
+            remaining_text = format_number(remaining_count) if int(posted_total) else ""
         else:
             remaining_count, remaining_text = self._count_remaining(change) if in_progress else (0, "")
         return {
@@ -219,7 +210,7 @@ class BulkChangeAdmin(DetailAdmin):
             "status": status_badge(change),
             "summary": result_summary(change),
             "details": [*detail_rows(change)],
-            "tasks": self._task_list_url(change, change.search),
+            "tasks": links.task_list_url(self.admin_site.name, change.database, q=change.search),
             "changed": "" if in_progress else self._changed_tasks_url(change),
             "in_progress": in_progress,
             "can_continue": bool(verb and in_progress and has_action_permission(request, verb)),
@@ -228,7 +219,8 @@ class BulkChangeAdmin(DetailAdmin):
             "done_shown": format_number(processed_count),
             "all": processed_count + remaining_count if remaining_count else 0,
             "percent": f"{processed_count * 100 // (processed_count + remaining_count)} %" if remaining_count else "",
-            **urls,
+            "step": self.object_url(change.pk, "step"),
+            "stop": self.object_url(change.pk, "stop"),
         }
 
     def _count_remaining(self, change: Any) -> tuple[int, str]:
@@ -303,9 +295,6 @@ class BulkChangeAdmin(DetailAdmin):
         # value across responses to detect whether the bulk change has stalled.
         changed_at = to_utc(change.changed_at).isoformat()
         return JsonResponse({"goes_on": context["in_progress"], "html": html, "stand": changed_at})
-
-    def _view_url(self, view: str, id_: UUID) -> str:
-        return reverse(f"admin:dhara_bulkchange_{view}", args=[id_], current_app=self.admin_site.name)
 
 
 def _accepts_json(request: HttpRequest) -> bool:

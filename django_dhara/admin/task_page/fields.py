@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 
 from django.contrib.admin.utils import quote
 from django.utils.html import format_html
@@ -13,12 +12,11 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.access import reasons
-from django_dhara.admin import databases, links
+from django_dhara.admin import links
 from django_dhara.admin.calls import ShownCall
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks
 from django_dhara.admin.task_page.task_data import (
-    MAX_ATTEMPTS_SHOWN,
     MAX_CHILDREN,
     MAX_TEXT_LENGTH,
     TaskData,
@@ -92,7 +90,6 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
         "is_erased": own_retention(scene.task).erased,
-        "attempts_shown": MAX_ATTEMPTS_SHOWN,
         "children": [
             (_task_link(scene, id_, path), state_badge(state)) for id_, path, state in scene.children[:MAX_CHILDREN]
         ],
@@ -202,9 +199,7 @@ def _describe_pending_erasure(task: Any) -> str:
     return _("Will be erased once the task completes")
 
 
-def _filter_link(data: TaskData, **parameters: str) -> SafeString:
+def _filter_link(data: TaskData, **parameters: str) -> SafeString | str:
     """Return a queue or function name as a link to the task list, filtered by that name."""
     [value] = parameters.values()
-    query = urlencode({**parameters, **databases.query_params(data.task.database)})
-    url = f"{links.admin_url(data.site, 'task_changelist')}?{query}"
-    return format_html('<a href="{}">{}</a>', url, format_name(value))
+    return links.link_or_text(links.task_list_url(data.site, data.task.database, **parameters), format_name(value))

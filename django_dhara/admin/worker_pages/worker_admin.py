@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Any, ClassVar
-from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib import admin, messages
@@ -167,9 +166,7 @@ class WorkerAdmin(DetailAdmin):
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
     def _running_tasks_url(self, worker: Any) -> str:
-        url = links.admin_url(self.admin_site.name, "task_changelist")
-        query = {"state": State.RUNNING, "worker": worker.pk, **databases.query_params(worker.database)}
-        return f"{url}?{urlencode(query)}" if url else ""
+        return links.task_list_url(self.admin_site.name, worker.database, state=State.RUNNING, worker=worker.pk)
 
     @admin.display(description=gettext_lazy("5 min"))
     def settled_(self, worker: Any) -> SafeString | str:
