@@ -71,7 +71,8 @@ def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
 
 def find_authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
     """Map each object's key to the name of the user who changed it. Changes made outside the admin are omitted."""
-    changed_at_by_key = dict(changes)
+    if not (changed_at_by_key := dict(changes)):
+        return {}
     content_type = ContentType.objects.get_for_model(model)
     entries = LogEntry.objects.filter(
         content_type=content_type,

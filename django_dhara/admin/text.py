@@ -34,8 +34,12 @@ format_duration, format_number = humanize.format_duration, humanize.format_numbe
 
 def first_line(text: str, length: int = 200) -> str:
     """Return the first line of `text`, truncated to `length` characters."""
-    line = text.strip().split("\n", 1)[0]
-    return visible(line if len(line) <= length else line[:length] + "…")
+    return truncate(text.strip().split("\n", 1)[0], length)
+
+
+def truncate(text: str, length: int) -> str:
+    """Shorten a text to `length` characters, and then escape the invisible ones."""
+    return visible(text if len(text) <= length else text[:length] + "…")
 
 
 def relative_time(when: datetime, now: datetime) -> str:
@@ -76,14 +80,9 @@ def _time_element(when: datetime, text: str, tense: str) -> SafeString:
 
 def state_badge(state: str) -> SafeString:
     """Return a colored badge with the name and symbol of a state."""
-    is_known = state in State.values
-    return colored_label(
-        state.lower() if is_known else "unknown", STATE_SYMBOLS[State(state)] if is_known else "?", _state_label(state)
-    )
-
-
-def _state_label(state: str) -> str:
-    return str(State(state).label) if state in State.values else visible(state)
+    if state not in State.values:
+        return colored_label("unknown", "?", visible(state))
+    return colored_label(state.lower(), STATE_SYMBOLS[State(state)], str(State(state).label))
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:
@@ -175,6 +174,11 @@ def _newline(depth: int) -> str:
 
 def missing_task_message(id_: object) -> str:
     return _("Task %s does not exist. It may have been deleted.") % visible(id_)
+
+
+def unknown_backend_message() -> str:
+    """Return a message with `{}` in place of the backend's alias."""
+    return _("The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project.")
 
 
 def attempts_allowed(task: Any) -> int:

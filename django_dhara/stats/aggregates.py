@@ -7,7 +7,7 @@ so the number of rows read does not grow with the number of tasks.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -129,7 +129,7 @@ class History:
 
     @property
     def total(self) -> Tally:
-        return _sum_tallies(self.pairs.values())
+        return sum_tallies(self.pairs.values())
 
     @property
     def queues(self) -> dict[str, Tally]:
@@ -151,7 +151,7 @@ class History:
         return dict(sorted(groups.items()))
 
 
-def _sum_tallies(tallies: Any) -> Tally:
+def sum_tallies(tallies: Iterable[Tally]) -> Tally:
     total = Tally()
     for tally in tallies:
         total.add(tally)

@@ -66,31 +66,29 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     """
     now = current.read_time(sql.on(alias))
     data = Overview(now, range_)
-    data.past = _load_section(data, "past", lambda: aggregates.history(alias, backend, range_))
-    data.standing = _load_section(data, "standing", lambda: current.standing(alias, backend))
-    data.waiting = _load_section(data, "waiting", lambda: current.waiting(alias, backend))
-    data.workers = _load_section(data, "workers", lambda: current.workers(alias, backend))
-    data.agenda = _load_section(data, "schedules", lambda: read_schedule_overview(alias, backend))
+    data.past = load_section(data.slow, "past", lambda: aggregates.history(alias, backend, range_))
+    data.standing = load_section(data.slow, "standing", lambda: current.standing(alias, backend))
+    data.waiting = load_section(data.slow, "waiting", lambda: current.waiting(alias, backend))
+    data.workers = load_section(data.slow, "workers", lambda: current.workers(alias, backend))
+    data.agenda = load_section(data.slow, "schedules", lambda: read_schedule_overview(alias, backend))
     backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
-    data.held = _load_section(data, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
-    dead_tasks = _load_section(data, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
-    holders = _load_section(data, "holders", lambda: current.find_snapshot_holders(alias))
-    data.hides_sessions = bool(_load_section(data, "holders", lambda: current.hides_sessions(alias)))
-    is_shortest_range = range_ == RANGES["5m"]
-    recent_history = (
-        data.past
-        if is_shortest_range
-        else _load_section(data, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
-    )
+    data.held = load_section(data.slow, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
+    dead_tasks = load_section(data.slow, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
+    holders = load_section(data.slow, "holders", lambda: current.find_snapshot_holders(alias))
+    data.hides_sessions = bool(load_section(data.slow, "holders", lambda: current.hides_sessions(alias)))
+    recent_history = data.past
+    if range_ != RANGES["5m"]:
+        recent_history = load_section(data.slow, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
     current_state = (data.standing, data.waiting, data.workers)
     facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent_history, data.agenda, data.held)
     data.attention = problems.find_attention_items(facts)
     return data
 
 
-def _load_section(data: Overview, name: str, load: Callable[[], _Section]) -> _Section | None:
+def load_section(slow: list[str], name: str, load: Callable[[], _Section]) -> _Section | None:
+    """Return the result of `load`. If it times out, add `name` to `slow` and return None."""
     try:
         return load()
     except TooSlow:
-        data.slow.append(name)
+        slow.append(name)
         return None

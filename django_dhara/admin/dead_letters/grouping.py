@@ -8,24 +8,23 @@ not crowd out the others.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import groupby
 from typing import Any
 from uuid import UUID
 
-from django.db import connections
-from django.db.models import BooleanField, F, Q
+from django.db.models import BooleanField, Q
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Left, Length, Now, Right
+from django.db.models.functions import Now
 
 from django_dhara.access import logs
 from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
-from django_dhara.models import Attempt, Task, TaskQuerySet
+from django_dhara.database import sql
+from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.states import State
 
@@ -137,7 +136,9 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
         function: if given, return only the groups for this function.
         order: a key of `SORT_COLUMNS`.
     """
-    with databases.time_limit(alias, TIMEOUT_SECONDS), _force_index_scan(alias):
+    # Force an index scan. The planner might otherwise choose a table scan when statistics are stale or the table needs
+    # vacuuming. The settings are changed only for the current transaction, so this also works behind a pooler.
+    with databases.time_limit(alias, TIMEOUT_SECONDS, enable_seqscan="off", enable_bitmapscan="off"):
         result = _query_groups(alias, function, order, per_function=function is not None)
         if not result.is_cut and result.tasks > MAX_COUNTED:
             result = _query_groups(alias, function, order, per_function=True)
@@ -146,26 +147,10 @@ def load_groups(alias: str, *, function: str | None = None, order: str = "last")
     return result
 
 
-@contextmanager
-def _force_index_scan(alias: str) -> Iterator[None]:
-    """Force PostgreSQL to use an index scan.
-
-    The planner might otherwise choose a table scan when statistics are stale or the table needs vacuuming. The planner
-    settings are changed only for the current transaction, so this also works behind a connection pooler.
-    """
-    statement = "SELECT set_config(name, %s, true) FROM unnest(ARRAY['enable_seqscan', 'enable_bitmapscan']) AS name"
-    with connections[alias].cursor() as cursor:
-        cursor.execute(statement, ["off"])
-        yield
-        cursor.execute(statement, ["on"])
-
-
 def _query_groups(alias: str, function: str | None, order: str, *, per_function: bool) -> DeadLetterGroups:
     values = {"most": MAX_COUNTED, "function": function, "functions": MAX_FUNCTIONS, "groups": MAX_GROUPS}
     cte, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION_SQL) if per_function else ("", _GROUP_ALL_SQL)
-    with connections[alias].cursor() as cursor:
-        cursor.execute(_GROUPS_SQL.format(few=cte, groups=groups, order=SORT_COLUMNS[order]), values)
-        rows = cursor.fetchall()
+    rows = sql.on(alias)(_GROUPS_SQL.format(few=cte, groups=groups, order=SORT_COLUMNS[order]), values)
     result = DeadLetterGroups([Group(*row[:7]) for row in rows])
     for *_, now, group_count, tasks, functions in rows[:1]:
         result.now, result.number, result.tasks = now, group_count, tasks
@@ -219,17 +204,14 @@ def _add_samples(alias: str, groups: Iterable[Group]) -> None:
 
 
 def _fetch_samples(alias: str, statement: str, groups: list[Group]) -> None:
-    backends, functions, classes, fingerprints = (
-        list(names) for names in zip(*(group.key for group in groups), strict=True)
-    )
+    backends, functions, classes, fingerprints = map(list, zip(*(group.key for group in groups), strict=True))
     values = {"backend": backends, "function": functions, "class": classes, "place": fingerprints}
-    with connections[alias].cursor() as cursor:
-        cursor.execute(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": CHART_HOURS})
-        for position, id_, message, trace, hours in cursor.fetchall():
-            group, by_hour = groups[position - 1], json.loads(hours)
-            group.hours = [by_hour.get(str(hour), 0) for hour in range(CHART_HOURS)]
-            group.task, group.message = id_, first_line(message or "")
-            group.frame = tracebacks.error_location(trace or "", group.function)
+    rows = sql.on(alias)(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": CHART_HOURS})
+    for position, id_, message, trace, hours in rows:
+        group, by_hour = groups[position - 1], json.loads(hours)
+        group.hours = [by_hour.get(str(hour), 0) for hour in range(CHART_HOURS)]
+        group.task, group.message = id_, first_line(message or "")
+        group.frame = tracebacks.error_location(trace or "", group.function)
 
 
 # The detail page of a group
@@ -239,9 +221,7 @@ def tasks_in_group(alias: str, key: Key) -> TaskQuerySet:
     """Return a queryset of the dead tasks in a group."""
     backend, function, error_class, fingerprint = key
     tasks = Task.objects.using(alias).filter(state=State.DEAD, backend=backend, function=function)
-    by_class = Q(error_class__isnull=True) if error_class is None else Q(error_class=error_class)
-    by_fingerprint = Q(error_fingerprint__isnull=True) if fingerprint is None else Q(error_fingerprint=fingerprint)
-    return tasks.filter(by_class, by_fingerprint)
+    return tasks.filter(error_class=error_class, error_fingerprint=fingerprint)
 
 
 def capped_count(tasks: TaskQuerySet) -> int:
@@ -286,16 +266,7 @@ def load_sample(alias: str, tasks: TaskQuerySet, *, may_see_logs: bool = False) 
     task = task_data.with_documents(Task.objects.using(alias)).filter(pk=newest_id).first() if newest_id else None
     if task is None:
         return None
-    attempts = Attempt.objects.using(alias).filter(task_id=task.pk).defer("traceback", "message")
-    attempt: Any = (
-        attempts.annotate(
-            message_text=Left("message", 2000),
-            trace=Right("traceback", task_data.MAX_TRACEBACK_LENGTH),
-            size=Length(F("traceback")),
-        )
-        .order_by("-id")
-        .first()
-    )
+    attempt = task_data.attempts_of(alias, task.pk).first()
     if attempt:
         attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
     sections = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []

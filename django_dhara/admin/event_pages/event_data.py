@@ -138,17 +138,10 @@ def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.Disp
     Redaction rules are defined per function. If redaction is enabled and the event has no subscribers, the arguments
     are hidden entirely.
     """
-    arguments = redaction.DisplayedArguments(event.text or "")
-    if not redaction.is_redacting():
-        return arguments
     functions = sorted({*event.tasks, *subscribers})
-    if not functions or event.size > MAX_ARGUMENTS_LENGTH:
+    if redaction.is_redacting() and (not functions or event.size > MAX_ARGUMENTS_LENGTH):
         return redaction.DisplayedArguments("", is_hidden=True)
-    for function in functions:
-        arguments = redaction.redact_arguments(function, arguments.text)
-        if arguments.is_hidden:
-            break
-    return arguments
+    return redaction.redact_event_arguments(functions, event.text or "")
 
 
 def extract_kwargs(text: str) -> str:

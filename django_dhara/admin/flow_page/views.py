@@ -22,7 +22,7 @@ from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.task_list.actions import TaskActionsAdmin, parse_requested_change
 from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, RequestedChange, TaskAction, format_summary
-from django_dhara.admin.text import error_name, format_name, missing_task_message, visible
+from django_dhara.admin.text import error_name, format_name, missing_task_message, unknown_backend_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
 from django_dhara.flows.operations import revivable_in_flow
@@ -143,10 +143,8 @@ class FlowAdmin(TaskActionsAdmin):
         if request.method != "POST":
             return self.handle_non_post(request, page)
         if database_for_backend(task.backend) != task.database:
-            text = _(
-                "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
-            )
-            return self.redirect_with_warning(request, text.format(task.backend), self.object_url(task.pk))
+            text = unknown_backend_message().format(task.backend)
+            return self.redirect_with_warning(request, text, self.object_url(task.pk))
         requested_change, errors = parse_requested_change(request, action.verb)
         if requested_change is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):

@@ -48,8 +48,6 @@ _LABELS = {
 #: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
-#: The percentiles that are shown on a card, below the median.
-_TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
 def overview_context(request: HttpRequest) -> dict[str, Any]:
@@ -102,13 +100,9 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
 
 
 def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
-    pause_times = {
-        make_key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"
-    }
-    authors = (
-        audit.find_authors(Queue, [(queue, paused_at) for queue, paused_at in pause_times.items() if paused_at])
-        if pause_times
-        else {}
+    pauses = [item for item in overview.attention if item.kind == "paused"]
+    authors = audit.find_authors(
+        Queue, [(make_key(item.backend, item.queue), item.since) for item in pauses if item.since]
     )
     for item in overview.attention:
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
@@ -246,6 +240,6 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
     for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = ", ".join(
             f"{name} {format_short_time(get_percentile(fraction))}".replace(" ", NO_BREAK)
-            for name, fraction in _TAIL_PERCENTILES
+            for name, fraction in graphs.PERCENTILES[1:]
         )
         yield Card(label, format_short_time(get_percentile(0.5)), detail if total.runs else "", "")

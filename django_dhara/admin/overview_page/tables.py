@@ -8,10 +8,11 @@ from typing import NamedTuple
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import ngettext
 
 from django_dhara.admin.links import Links, link_or_text
 from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format_name, worker_name
+from django_dhara.admin.worker_pages.profile import badge
 from django_dhara.humanize import format_capped_count, format_number, format_rate, format_short_time
 from django_dhara.stats import DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
 
@@ -157,24 +158,15 @@ def _format_failures(tally: Tally, url: str) -> SafeString | str:
     return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
 
 
-_STATUS_BADGES = {
-    "alive": ("completed", "✓", gettext_lazy("Alive")),
-    "draining": ("pending", "▾", gettext_lazy("Draining")),
-    "late": ("dead", "!", gettext_lazy("Late")),
-    "lost": ("dead", "✕", gettext_lazy("Lost")),
-}
-
-
 def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Links) -> Table:
     history = overview.past
     rows = []
     for worker in sorted(workers, key=lambda info: (info.lives, info.host, info.pid)):
         tally = history.workers.get(worker.id, Tally()) if history else Tally()
-        color, icon, label = _STATUS_BADGES[worker.status]
         rows.append(
             [
                 Cell(worker_name(worker, links.worker(worker.id)), "dhara-first"),
-                Cell(colored_label(color, icon, str(label))),
+                Cell(badge(worker.status.upper())),
                 Cell(f"{format_number(worker.busy)}/{format_number(worker.concurrency)}", "dhara-figure"),
                 Cell(format_number(tally.runs), "dhara-figure dhara-spare"),
                 Cell(format_number(tally.failed), "dhara-figure dhara-spare"),

@@ -14,7 +14,8 @@ from django_dhara.admin.drawing import sparkline
 from django_dhara.admin.drawing.charts import Chart
 from django_dhara.admin.overview_page import graphs
 from django_dhara.admin.text import format_name, relative_time_html, visible
-from django_dhara.stats import RANGES, History, Point, Tally
+from django_dhara.stats import RANGES, History, Point
+from django_dhara.stats.aggregates import sum_tallies
 
 
 def hourly_sparkline(points: Sequence[Point]) -> SafeString:
@@ -28,9 +29,7 @@ def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
     """Return the overview's charts for the last hour, or an empty list if there is no data."""
     if not points:
         return []
-    total = Tally()
-    for point in points:
-        total.add(point.tally)
+    total = sum_tallies(point.tally for point in points)
     return graphs.build_charts(History(RANGES["1h"], now, list(points), {("", ""): total}, {}))
 
 

@@ -15,13 +15,15 @@ from django.db.models import F
 from django.utils.module_loading import import_string
 
 from django_dhara import conf, stats
-from django_dhara.admin import audit
+from django_dhara.admin import audit, databases
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import ActiveCounts
 from django_dhara.stats import RANGES, Point, QueueBacklog, Tally, WorkerInfo
+from django_dhara.stats.aggregates import sum_tallies
+from django_dhara.stats.overview_data import load_section
 from django_dhara.stats.rules import BEHIND_SECONDS
 
 T = TypeVar("T")
@@ -102,11 +104,8 @@ class QueueRow:
 
         `steps` is the number of data points to include. By default, all of them are included.
         """
-        total = Tally()
         points = self.points[-steps:]
-        for point in points:
-            total.add(point.tally)
-        return total, sum(point.seconds for point in points)
+        return sum_tallies(point.tally for point in points), sum(point.seconds for point in points)
 
 
 @dataclass(slots=True)
@@ -162,24 +161,21 @@ def load_queues(database: str) -> QueueData:
     A queue is included if it is listed in TASKS, has unfinished tasks, has ever been paused, or was served by a worker
     in the last day.
     """
-    [[now]] = sql.on(database)("/* dhara:now */ SELECT statement_timestamp()", {})
-    data = QueueData(database, now)
+    data = QueueData(database, databases.now(database))
     queues_by_backend, pause_times = configured_queues(database), _load_pause_times(database)
-    backlogs: dict[Name, QueueBacklog] = _read_or_default(data, "waiting", partial(_load_waiting, database), {})
-    active_counts: dict[Name, ActiveCounts] = _read_or_default(
-        data, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
-    )
-    recently_served: set[Name] = _read_or_default(
-        data, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
-    )
-    names = {*backlogs, *active_counts, *pause_times, *recently_served, *_backend_queue_pairs(queues_by_backend)}
+    waiting = load_section(data.slow, "waiting", lambda: stats.waiting(database, None))
+    backlogs = {(backlog.backend, backlog.queue): backlog for backlog in waiting or ()}
+    running = load_section(data.slow, "running", lambda: _read_with_timeout(database, fleet.count_active_tasks))
+    active_counts = running or {}
+    recently_served = load_section(data.slow, "day", lambda: _read_with_timeout(database, fleet.recently_served_queues))
+    configured = {(backend, queue) for backend, queues in queues_by_backend.items() for queue in queues}
+    names = {*backlogs, *active_counts, *pause_times, *(recently_served or ()), *configured}
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*queues_by_backend, *(backend for backend, _ in names)}:
-        series[backend] = _read_or_default(
-            data, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {}
-        )
+        read_series = partial(stats.series, database, backend, RANGES["1h"], "queue")
+        series[backend] = load_section(data.slow, "past", read_series) or {}
         names |= {(backend, queue) for queue in series[backend]}
-    workers: list[WorkerInfo] = _read_or_default(data, "workers", partial(stats.workers, database, None), [])
+    workers = load_section(data.slow, "workers", lambda: stats.workers(database, None)) or []
     authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in pause_times.items() if at])
     idle_queues = names - backlogs.keys() - active_counts.keys() - {name for name, at in pause_times.items() if at}
     for backend, queue in sorted(sorted(names, key=lambda name: (name in idle_queues, name))[:MAX_QUEUES]):
@@ -197,22 +193,6 @@ def load_queues(database: str) -> QueueData:
             )
         )
     return data
-
-
-def _backend_queue_pairs(queues_by_backend: Mapping[str, Iterable[str]]) -> set[Name]:
-    return {(backend, queue) for backend, queues in queues_by_backend.items() for queue in queues}
-
-
-def _read_or_default(data: QueueData, name: str, load: Callable[[], T], default: T) -> T:
-    try:
-        return load()
-    except stats.TooSlow:
-        data.slow.append(name)
-        return default
-
-
-def _load_waiting(database: str) -> dict[Name, QueueBacklog]:
-    return {(backlog.backend, backlog.queue): backlog for backlog in stats.waiting(database, None)}
 
 
 def _read_with_timeout(database: str, load: Callable[[str], T]) -> T:

@@ -205,14 +205,9 @@ class TaskChangeList(BoundedChangeList):
     def databases(self) -> list[Choice]:
         return database_choices(self.request, q=self.text)
 
-    @property
+    @cached_property
     def found(self) -> search.MatchCount:
-        """The number of tasks that match the search. The result is cached."""
-        if not hasattr(self, "_match_count"):
-            self._match_count = self._count()
-        return self._match_count
-
-    def _count(self) -> search.MatchCount:
+        """The number of tasks that match the search."""
         if self.page.looked.complete and not self.page.newer:
             return search.MatchCount(self.result_count, more=False, estimate=None, looked=self.page.looked)
         if self.page.total is not None and self.page.total <= search.MAX_COUNTED:

@@ -8,13 +8,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
-from django.db import connections
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.lists import Choice, Group
-from django_dhara.admin.text import error_name, visible
+from django_dhara.admin.text import error_name, truncate, visible
+from django_dhara.database import sql
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
@@ -74,10 +75,8 @@ SELECT 'worker', name FROM (
 def load_filter_names(alias: str) -> FilterNames:
     """Return the queue, function, error and worker names to offer in the filters."""
     names = FilterNames()
-    with connections[alias].cursor() as cursor:
-        cursor.execute(_FILTER_NAMES_SQL, {"choices": MAX_CHOICES})
-        for kind, text in cursor.fetchall():
-            getattr(names, kind).append(text)
+    for kind, text in sql.on(alias)(_FILTER_NAMES_SQL, {"choices": MAX_CHOICES}):
+        getattr(names, kind).append(text)
     return names
 
 
@@ -88,23 +87,18 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
         asked: the current search.
         address: a function that returns the URL of a search.
     """
-    yield _build_filter(
-        asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State]
-    )
-    yield _build_filter(asked, address, _("Queue"), "queue", _name_options(names.queue), example="email")
-    yield _build_filter(
-        asked, address, _("Function"), "function", _exact_name_options(names.function), example="send_receipt"
-    )
+    build = partial(_build_filter, asked, address)
+    yield build(_("State"), "state", [(str(state.label), Value(state.lower())) for state in State])
+    yield build(_("Queue"), "queue", _name_options(names.queue), example="email")
+    yield build(_("Function"), "function", _exact_name_options(names.function), example="send_receipt")
     errors = [(_("any"), Value("any")), (_("none"), Value("none"))]
     errors += [(error_name(label), value) for label, value in _exact_name_options(names.error)]
-    yield _build_filter(asked, address, _("Error"), "error", errors, example="Timeout")
-    yield _build_filter(asked, address, _("Enqueued"), "after", _time_options(), example="2026-11-30")
-    yield _build_filter(asked, address, _("Priority"), "priority", _number_options((">0", "0", "<0")), example=">=10")
-    yield _build_filter(
-        asked, address, _("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), example="2..4"
-    )
-    yield _build_filter(asked, address, _("Worker"), "worker", _name_options(names.worker), example="box7:4711")
-    yield _build_filter(asked, address, _("Idempotency key"), "key", [], example="receipt-7")
+    yield build(_("Error"), "error", errors, example="Timeout")
+    yield build(_("Enqueued"), "after", _time_options(), example="2026-11-30")
+    yield build(_("Priority"), "priority", _number_options((">0", "0", "<0")), example=">=10")
+    yield build(_("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), example="2..4")
+    yield build(_("Worker"), "worker", _name_options(names.worker), example="box7:4711")
+    yield build(_("Idempotency key"), "key", [], example="receipt-7")
 
 
 _Options = Iterable[tuple[str, Value]]
@@ -121,21 +115,17 @@ def _build_filter(
         choices.append(Choice(label, build_url(query.replaced(name, value)), active_terms == [term]))
     if active_terms and not any(choice.selected for choice in choices):
         label = " ".join(str(term).replace(f"{name}:", "", 1) for term in active_terms)
-        choices.append(Choice(_truncate_label(label), build_url(query), selected=True))
+        choices.append(Choice(truncate(label, MAX_LABEL_LENGTH), build_url(query), selected=True))
     return Group(title, choices, name if example else "", example, str(query.replaced(name)))
 
 
 def _name_options(names: Iterable[str]) -> _Options:
-    return [(_truncate_label(name), Value.of(name)) for name in names]
-
-
-def _truncate_label(name: str) -> str:
-    return visible(name if len(name) <= MAX_LABEL_LENGTH else f"{name[:MAX_LABEL_LENGTH]}…")
+    return [(truncate(name, MAX_LABEL_LENGTH), Value.of(name)) for name in names]
 
 
 def _exact_name_options(names: Iterable[str]) -> _Options:
     """Return a filter option for each name. The options match the name exactly, not as a suffix of a longer name."""
-    return [(_truncate_label(name), Value(name, exact=True)) for name in names]
+    return [(truncate(name, MAX_LABEL_LENGTH), Value(name, exact=True)) for name in names]
 
 
 def _number_options(texts: Iterable[str]) -> _Options:

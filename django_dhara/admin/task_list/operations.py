@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -297,9 +298,9 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
         ValueError: an argument is invalid.
         UnexpectedRepeat: the chunk was rolled back, and the later ones were not changed.
     """
-    total = Tally({}, missing=missing)
-    for start in range(0, len(ids), CHUNK_SIZE):
-        chunk = ids[start : start + CHUNK_SIZE]
+    counts = Counter({bulk.MISSING: missing})
+    copies: dict[UUID, UUID] = {}
+    for chunk in sql.chunks(ids, CHUNK_SIZE):
         with transaction.atomic(using=alias):
             deleted_functions = _functions_to_log(wish, alias, chunk)
             waits = current_waits(sql.on(alias), chunk) if wish.verb is RUN_NOW else {}
@@ -309,18 +310,11 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
                 tally.changed.setdefault("woken" if goes_on_waiting else "hastened", []).append(id_)
             if wish.is_unwarned:
                 refuse_repeats(alias, [*tally.changed.get("revived", ()), *tally.copies], {*tally.copies.values()})
-            _merge_tally(total, tally)
+            counts.update(bulk.count_outcomes(tally))
+            copies |= tally.copies
             log_changes(wish, alias, tally, deleted_functions)
-    summary_text = format_summary(
-        wish.verb,
-        {result: len(changed_ids) for result, changed_ids in total.changed.items()} | _unchanged_counts(total),
-    )
-    is_complete = not (total.refused or total.busy or total.missing or "woken" in total.changed)
-    return Outcome(summary_text, is_complete, total.copies, total.refused, "discarded" in total.changed)
-
-
-def _unchanged_counts(tally: Tally) -> dict[str, int]:
-    return {bulk.REFUSED: tally.refused, bulk.BUSY: tally.busy, bulk.MISSING: tally.missing}
+    is_complete = not any(counts[result] for result in (bulk.REFUSED, bulk.BUSY, bulk.MISSING, "woken"))
+    return Outcome(format_summary(wish.verb, counts), is_complete, copies, counts[bulk.REFUSED], "discarded" in counts)
 
 
 def _functions_to_log(requested_change: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
@@ -328,15 +322,6 @@ def _functions_to_log(requested_change: RequestedChange, alias: str, ids: Sequen
     if requested_change.verb is not DELETE:
         return {}
     return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))
-
-
-def _merge_tally(total: Tally, chunk_tally: Tally) -> None:
-    for result, ids in chunk_tally.changed.items():
-        total.changed.setdefault(result, []).extend(ids)
-    total.copies |= chunk_tally.copies
-    total.refused += chunk_tally.refused
-    total.busy += chunk_tally.busy
-    total.missing += chunk_tally.missing
 
 
 def log_changes(

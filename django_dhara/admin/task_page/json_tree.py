@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import format_number, visible, visible_lines
+from django_dhara.admin.text import format_number, truncate, visible_lines
 
 #: Limits on a tree: the total number of values, the items per list or object, the nesting depth, and the length of
 #: strings and keys.
@@ -81,7 +81,7 @@ def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int)
 
 
 def _render_item(key: Any, value: Any, level: int, budget: int) -> SafeString:
-    key_html = format_html('<bdi class="dhara-key">{}</bdi>', _truncate(str(key), MAX_KEY_LENGTH))
+    key_html = format_html('<bdi class="dhara-key">{}</bdi>', truncate(str(key), MAX_KEY_LENGTH))
     if not _is_branch(value):
         return format_html("<li>{} {}</li>", key_html, _render_leaf(value))
     if level >= MAX_DEPTH or budget <= 0:
@@ -99,7 +99,7 @@ def _render_item(key: Any, value: Any, level: int, budget: int) -> SafeString:
 def _render_leaf(value: Any) -> SafeString:
     match value:
         case _Number():
-            return format_html('<span class="dhara-number">{}</span>', _truncate(value, MAX_STRING_LENGTH))
+            return format_html('<span class="dhara-number">{}</span>', truncate(value, MAX_STRING_LENGTH))
         case str():
             return _render_string(value)
         case dict() | list():
@@ -109,7 +109,7 @@ def _render_leaf(value: Any) -> SafeString:
 
 
 def _render_string(value: str) -> SafeString:
-    html = format_html('<bdi class="dhara-string">"{}"</bdi>', _truncate(value, MAX_STRING_LENGTH))
+    html = format_html('<bdi class="dhara-string">"{}"</bdi>', truncate(value, MAX_STRING_LENGTH))
     if len(value) <= MAX_STRING_LENGTH:
         return html
     size = _("text of %s characters") % format_number(len(value))
@@ -123,7 +123,3 @@ def _describe_size(value: dict[str, Any] | list[Any]) -> str:
     else:
         size = ngettext("list of %(count)s item", "list of %(count)s items", count)
     return size % {"count": format_number(count)}
-
-
-def _truncate(text: str, length: int) -> str:
-    return visible(text if len(text) <= length else text[:length] + "…")

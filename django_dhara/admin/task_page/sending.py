@@ -18,7 +18,7 @@ from django_dhara.admin.calls import load_call
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.inputs import parse_json
-from django_dhara.admin.text import missing_task_message, visible
+from django_dhara.admin.text import missing_task_message, unknown_backend_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
@@ -77,8 +77,9 @@ class SendAdmin(ReadOnlyAdmin):
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.redirect_with_warning(request, missing_task_message(task_id))
-        if obstacle := _find_obstacle(task):
-            return self.redirect_with_warning(request, obstacle, self.object_url(task.pk))
+        if database_for_backend(task.backend) != task.database:
+            text = unknown_backend_message().format(task.backend)
+            return self.redirect_with_warning(request, text, self.object_url(task.pk))
         form = MessageForm(request.POST) if request.method == "POST" else MessageForm(initial=_initial_values(task))
         if form.is_valid() and (response := self._submit(request, task, form)):
             return response
@@ -108,16 +109,6 @@ class SendAdmin(ReadOnlyAdmin):
         text = _KEPT if answer == "finished" and task.state in REVIVABLE else _ANSWERS[answer]
         self.message_user(request, text % name, messages.SUCCESS if answer == "sent" else messages.WARNING)
         return HttpResponseRedirect(self.object_url(task.pk))
-
-
-def _find_obstacle(task: Any) -> str:
-    """Return why no message can be sent to the task from this project, or an empty string."""
-    if database_for_backend(task.backend) != task.database:
-        text = _(
-            "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
-        )
-        return text.format(task.backend)
-    return ""
 
 
 def _initial_values(task: Any) -> dict[str, str]:

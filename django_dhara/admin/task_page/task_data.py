@@ -88,29 +88,29 @@ class TaskData:
     #: The current time on the database server, used to format relative times.
     now: datetime
     #: The most recent attempts, oldest first. `more_attempts` is the number of older attempts that are not shown.
-    attempts: Sequence[Attempt]
-    more_attempts: int
+    attempts: Sequence[Any] = ()
+    more_attempts: int = 0
     workers: Mapping[UUID, Worker]
     #: The admin log entries, or None if they took too long to load.
-    entries: Sequence[LogEntry] | None
-    children: Sequence[tuple[UUID, str, str]]
-    parent: Task | None
+    entries: Sequence[LogEntry] | None = ()
+    children: Sequence[tuple[UUID, str, str]] = ()
+    parent: Task | None = None
     #: Whether the task is part of a flow.
     is_linked: bool = False
     #: The schedule or event that created the task.
     origin: origins.Origin | None = None
-    paused_at: datetime | None
+    paused_at: datetime | None = None
     #: The user who paused the task's queue, if it was paused in the admin.
     paused_by: str = ""
     #: Whether a live worker serves the task's queue.
-    served: bool
+    served: bool = True
     #: For a held task, a description of what it is waiting for.
     waits_for: str | None = None
     #: The sleep, message or call at which a durable task is asleep.
     wait: waiting.Wait | None = None
     step_count: int = 0
     corrections: Sequence[corrections.Correction] = ()
-    documents: Sequence[Document]
+    documents: Sequence[Document] = ()
     #: Whether the task's backend is in this project's TASKS setting.
     backend_known: bool
     #: The calls of the task, its parent and its children.
@@ -194,14 +194,8 @@ def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
         task=task,
         site=site,
         now=task.now,
-        attempts=(),
-        more_attempts=0,
         workers=_load_workers(alias, task, ()),
-        entries=(),
-        children=(),
-        parent=None,
         **_waiting_reasons(alias, task),
-        documents=(),
         backend_known=_is_backend_known(task),
     )
 
@@ -209,7 +203,7 @@ def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
 def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
     """Return the `TaskData` fields that explain why a pending or held task is waiting."""
     if task.state not in QUEUED:
-        return {"paused_at": None, "served": True}
+        return {}
     paused_at, wait = _paused_at(alias, task), waiting.waits_of(sql.on(alias), [task]).get(task.id)
     return {
         "paused_at": paused_at,
@@ -278,17 +272,16 @@ def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool =
 
 def _load_attempts(alias: str, id_: UUID) -> Any:
     total = Func(function="count", template="count(*) OVER ()", output_field=IntegerField())
-    return (
-        Attempt.objects.using(alias)
-        .filter(task_id=id_)
-        .defer("traceback", "message")
-        .annotate(
-            total_count=total,
-            message_text=Left("message", 2000),
-            trace=Right("traceback", MAX_TRACEBACK_LENGTH),
-            trace_size=Length("traceback"),
-        )
-        .order_by("-id")[: MAX_ATTEMPTS_SHOWN + 1]
+    return attempts_of(alias, id_).annotate(total_count=total)[: MAX_ATTEMPTS_SHOWN + 1]
+
+
+def attempts_of(alias: str, id_: UUID) -> Any:
+    """Return a task's attempts, newest first, with their messages and tracebacks truncated."""
+    attempts = Attempt.objects.using(alias).filter(task_id=id_).defer("traceback", "message").order_by("-id")
+    return attempts.annotate(
+        message_text=Left("message", 2000),
+        trace=Right("traceback", MAX_TRACEBACK_LENGTH),
+        trace_size=Length("traceback"),
     )
 
 

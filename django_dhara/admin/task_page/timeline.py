@@ -32,6 +32,7 @@ from django_dhara.admin.text import (
     format_duration,
     format_name,
     relative_time_html,
+    unknown_backend_message,
     visible,
     worker_name,
 )
@@ -87,10 +88,7 @@ def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
             yield _describe_ended(scene)
             yield from _describe_end_reason(scene)
     if not scene.backend_known:
-        text = _(
-            "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
-        )
-        yield format_html(text, format_name(scene.task.backend))
+        yield format_html(unknown_backend_message(), format_name(scene.task.backend))
 
 
 def _describe_wait(data: TaskData, wait: Wait) -> Iterator[SafeString | str]:
@@ -282,13 +280,9 @@ def _attempt_events(data: TaskData) -> Iterator[Event]:
             text = _("Attempt {}, numbered from 1 again after a manual retry: {} after {}")
         title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
         error_class = format_name(error_name(attempt.error_class))
-        error = format_html("<code>{}</code> {}", error_class, first_line(_error_message(attempt)))
+        error = format_html("<code>{}</code> {}", error_class, first_line(attempt.message_text))
         detail = format_html(_("{} on {}"), error, worker_link(data, attempt.worker_id))
         yield _make_event(data, attempt.ended_at, "dead", title, detail)
-
-
-def _error_message(attempt: Attempt) -> str:
-    return str(attempt.message_text)  # type: ignore[attr-defined]
 
 
 def outcome_label(attempt: Attempt) -> str:

@@ -19,21 +19,14 @@ from django_dhara.stats import Tally
 
 def badge(status: str) -> SafeString:
     """Return a worker's status as a colored label with an icon."""
-    kind, icon = {
-        Status.ALIVE: ("completed", "✓"),
-        Status.DRAINING: ("pending", "▾"),
-        Status.LATE: ("dead", "!"),
-        Status.LOST: ("dead", "✕"),
-        Status.STOPPED: ("canceled", "■"),
+    kind, icon, label = {
+        Status.ALIVE: ("completed", "✓", _("Alive")),
+        Status.DRAINING: ("pending", "▾", _("Draining")),
+        Status.LATE: ("dead", "!", _("Late")),
+        Status.LOST: ("dead", "✕", _("Lost")),
+        Status.STOPPED: ("canceled", "■", _("Stopped")),
     }[Status(status)]
-    labels = {
-        Status.ALIVE: _("Alive"),
-        Status.DRAINING: _("Draining"),
-        Status.LATE: _("Late"),
-        Status.LOST: _("Lost"),
-        Status.STOPPED: _("Stopped"),
-    }
-    return colored_label(kind, icon, labels[Status(status)])
+    return colored_label(kind, icon, label)
 
 
 def describe_status(worker: Any) -> Iterator[SafeString | str]:
