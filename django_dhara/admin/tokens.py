@@ -208,9 +208,8 @@ class TokenAdmin(ReadOnlyAdmin):
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:
     """Return the scopes for which the user has all the required permissions."""
-    has_perm = request.user.has_perm
     return [
         scope
         for scope, codenames in _SCOPE_PERMISSIONS.items()
-        if all(has_perm(f"dhara.{codename}") for codename in codenames)
+        if all(request.user.has_perm(f"dhara.{codename}") for codename in codenames)
     ]

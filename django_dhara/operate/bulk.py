@@ -162,18 +162,3 @@ def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_CO
         )
     task_search = search.parse(change.search, is_kept=True)
     return search.count(alias, task_search, most=most, below=change.cursor, until=change.created_at)
-
-
-__all__ = [
-    "BATCH_SIZE",
-    "BUSY",
-    "MISSING",
-    "REFUSED",
-    "SEARCH_SIZE",
-    "STEP_SECONDS",
-    "count_outcomes",
-    "count_remaining",
-    "create",
-    "step",
-    "stop",
-]

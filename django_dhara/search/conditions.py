@@ -271,6 +271,3 @@ def find_worker_ids(value: language.Value, alias: str) -> Iterable[UUID]:
         .order_by("-heartbeat_at")
         .values_list("id", flat=True)[:MAX_WORKERS]
     )
-
-
-__all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "find_worker_ids", "id_range", "looks_like_id"]

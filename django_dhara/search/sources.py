@@ -279,6 +279,3 @@ def _min_id_at(moment: datetime) -> UUID:
 def time_from_id(id_: UUID) -> datetime | None:
     """Return the timestamp that is embedded in an id, or None if the id is not a UUIDv7."""
     return datetime.fromtimestamp((id_.int >> 80) / 1000, UTC) if id_.version == 7 else None
-
-
-__all__ = ["MAX_SMALL_SOURCE_ROWS", "Source", "choose_source", "remaining_terms", "time_from_id"]

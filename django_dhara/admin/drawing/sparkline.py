@@ -21,19 +21,11 @@ def draw_sparkline(values: Sequence[tuple[float, float]], label: str) -> SafeStr
     failure_height = FAILURE_HEIGHT if any(failed for _, failed in values) else 4
     max_succeeded, max_failed = (max((value[column] for value in values), default=0) or 1 for column in (0, 1))
     baseline, width = HEIGHT - failure_height, BAR_WIDTH * max(len(values), 1)
-    bars = [
-        bar
-        for index, (succeeded, failed) in enumerate(values)
-        for bar in (
-            (
-                "up",
-                index * BAR_WIDTH,
-                baseline - _visible_height(succeeded / max_succeeded * baseline),
-                _visible_height(succeeded / max_succeeded * baseline),
-            ),
-            ("down", index * BAR_WIDTH, baseline, _visible_height(failed / max_failed * failure_height)),
-        )
-    ]
+    bars = []
+    for index, (succeeded, failed) in enumerate(values):
+        height = _visible_height(succeeded / max_succeeded * baseline)
+        bars.append(("up", index * BAR_WIDTH, baseline - height, height))
+        bars.append(("down", index * BAR_WIDTH, baseline, _visible_height(failed / max_failed * failure_height)))
     rectangle = f'<rect class="dhara-{{}}" x="{{}}" y="{{}}" width="{BAR_WIDTH - 2}" height="{{}}"/>'
     bars_svg = format_html_join(
         "", rectangle, ((kind, x, f"{y:.1f}", f"{height:.1f}") for kind, x, y, height in bars if height)

@@ -23,7 +23,13 @@ PERCENTILES = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
 
 def build_charts(past: History) -> list[Chart]:
     """Return the charts for throughput, queue latency and run time."""
-    return [_throughput_chart(past), _latency_chart(past), _run_time_chart(past)]
+    return [
+        _throughput_chart(past),
+        _percentile_chart(
+            "latency", _("Queue latency"), _("time that due tasks wait for a worker"), past, Tally.latency
+        ),
+        _percentile_chart("run-time", _("Run time"), _("of finished runs"), past, Tally.run_time),
+    ]
 
 
 def _throughput_chart(history: History) -> Chart:
@@ -65,16 +71,6 @@ def _runs_tooltip(point: Point, history: History) -> str:
         if counts[key]:
             parts.append(label % format_number(counts[key]))
     return f"{_step_label(point, history)} · {' · '.join(parts)}"
-
-
-def _latency_chart(history: History) -> Chart:
-    return _percentile_chart(
-        "latency", _("Queue latency"), _("time that due tasks wait for a worker"), history, Tally.latency
-    )
-
-
-def _run_time_chart(history: History) -> Chart:
-    return _percentile_chart("run-time", _("Run time"), _("of finished runs"), history, Tally.run_time)
 
 
 def _percentile_chart(key: str, title: str, note: str, history: History, get_percentile: Any) -> Chart:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import fields
 from datetime import datetime
 from typing import Any
@@ -14,6 +14,7 @@ from django.db import router
 from django.db.models import Model
 from django.utils.translation import gettext as _
 
+from django_dhara.database.sql import chunks
 from django_dhara.encoding.restore import BATCH
 from django_dhara.encoding.typed import kind_of, pydantic_fields
 from django_dhara.encoding.user_text import make_aware
@@ -38,8 +39,8 @@ def complete(value: Any, previous: Any) -> Any:
     needs_zone = settings.USE_TZ and (isinstance(value, datetime) or {*map(_is_naive, old_times)} != {True})
     value = _map_parts(value, visit)
     for model, own_keys in keys.items():
-        for start in range(0, len(own_keys), BATCH):
-            _check_rows(model, own_keys[start : start + BATCH])
+        for chunk in chunks(own_keys, BATCH):
+            _check_rows(model, chunk)
     return value
 
 
@@ -66,7 +67,7 @@ def _entered_fields(value: Any) -> list[str]:
     return [name for name in pydantic_fields(type(value)) if name in value.model_fields_set]
 
 
-def _check_rows(model: type[Model], keys: list[Any]) -> None:
+def _check_rows(model: type[Model], keys: Sequence[Any]) -> None:
     meta = model._meta  # noqa: SLF001 - a documented API
     found = set(meta.base_manager.using(router.db_for_write(model)).filter(pk__in=keys).values_list("pk", flat=True))
     for key in keys:

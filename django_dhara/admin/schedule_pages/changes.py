@@ -67,10 +67,6 @@ def is_removable(row: Any) -> bool:
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown or row.lacks_row)
 
 
-def _remove(row: Any) -> bool:
-    return is_removable(row) and changes.remove(sql.on(row.database), row.pk)
-
-
 ACTIONS = {
     "run": ScheduleAction(
         permission="run_schedule",
@@ -109,7 +105,7 @@ ACTIONS = {
     "remove": ScheduleAction(
         permission="delete_schedule",
         label=gettext_lazy("Delete"),
-        run=_remove,
+        run=lambda row: is_removable(row) and changes.remove(sql.on(row.database), row.pk),
         applies=is_removable,
         logged="Deleted.",
         told=(gettext_lazy("Schedule %s was deleted."), ngettext_lazy("%s schedule deleted.", "%s schedules deleted.")),

@@ -31,16 +31,12 @@ _UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
 def format_times(row: Any) -> SafeString:
     """Describe when a schedule runs: in words, as a cron expression, and with its time zone."""
-    description = visible(_describe_recurrence(row))
+    description = visible(describe_cron(row.cron) if row.cron else describe_interval(row.every_seconds or 0))
     if not row.cron:
         return format_html("{}", description)
     expression = format_html('<code class="dhara-cron">{}</code>', visible(row.cron))
     zone = visible(row.time_zone or settings.TIME_ZONE)
     return format_html('{} {} <span class="dhara-quiet">{}</span>', description, expression, zone)
-
-
-def _describe_recurrence(row: Any) -> str:
-    return describe_cron(row.cron) if row.cron else describe_interval(row.every_seconds or 0)
 
 
 def describe_interval(seconds: float) -> str:

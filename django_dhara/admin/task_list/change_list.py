@@ -336,6 +336,3 @@ class TaskListAdmin(TaskActionsAdmin):
         if request.method == "POST":
             return self.handle_list_action(request)
         return super().changelist_view(request, extra_context)
-
-
-__all__ = ["TASKS_PER_PAGE", "TaskChangeList", "TaskListAdmin"]

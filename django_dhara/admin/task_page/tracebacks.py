@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import groupby
 from typing import Literal, NamedTuple
 
 from django.utils.translation import ngettext
@@ -50,9 +51,9 @@ def split_traceback(text: str, function: str) -> list[TracebackSection]:
             is installed in site-packages.
     """
     project_package = function.partition(".")[0]
-    parts = [*_group_adjacent(_parse_frames(visible_lines(text).splitlines(), project_package))]
-    no_project_frames = not any(_is_project_frame(part) for group in parts for part in group)
-    return [_build_section(group, no_project_frames=no_project_frames) for group in parts]
+    parts = _parse_frames(visible_lines(text).splitlines(), project_package)
+    no_project_frames = not any(map(_is_project_frame, parts))
+    return [_build_section(group, no_project_frames=no_project_frames) for group in _group_adjacent(parts)]
 
 
 def error_location(text: str, function: str) -> str:
@@ -76,23 +77,19 @@ def has_project_frame(text: str) -> bool:
     return any(_is_project_frame(part) for part in _parse_frames(text.splitlines(), ""))
 
 
-def _parse_frames(lines: list[str], project_package: str) -> Iterator[_Frame | str]:
-    """Group the lines of each frame into a `_Frame`, and yield all other lines as strings."""
-    frame, indent = None, 0
+def _parse_frames(lines: list[str], project_package: str) -> list[_Frame | str]:
+    """Group the lines of each frame into a `_Frame`, and keep all other lines as strings."""
+    parts: list[_Frame | str] = []
+    indent = 0
     for line in lines:
         if match := _FRAME.match(line):
-            if frame:
-                yield frame
-            frame, indent = _Frame([line], _library_package(match[2], project_package)), len(match[1])
-        elif frame and line.startswith(" " * (indent + 1)):
-            frame.lines.append(line)
+            parts.append(_Frame([line], _library_package(match[2], project_package)))
+            indent = len(match[1])
+        elif parts and isinstance(parts[-1], _Frame) and line.startswith(" " * (indent + 1)):
+            parts[-1].lines.append(line)
         else:
-            if frame:
-                yield frame
-            frame = None
-            yield line
-    if frame:
-        yield frame
+            parts.append(line)
+    return parts
 
 
 def _library_package(path: str, project_package: str) -> str | None:
@@ -113,16 +110,13 @@ def _section_kind(part: _Frame | str) -> Kind:
     return "own" if part.package is None else "foreign"
 
 
-def _group_adjacent(parts: Iterator[_Frame | str]) -> Iterator[list[_Frame | str]]:
+def _group_adjacent(parts: list[_Frame | str]) -> Iterator[list[_Frame | str]]:
     """Group adjacent parts of the same kind. Each frame of project code gets a group of its own."""
-    group: list[_Frame | str] = []
-    for part in parts:
-        if group and (_section_kind(part) != _section_kind(group[0]) or _is_project_frame(part)):
-            yield group
-            group = []
-        group.append(part)
-    if group:
-        yield group
+    for kind, group in groupby(parts, _section_kind):
+        if kind == "own":
+            yield from ([frame] for frame in group)
+        else:
+            yield list(group)
 
 
 def _build_section(group: list[_Frame | str], *, no_project_frames: bool) -> TracebackSection:
