@@ -127,6 +127,25 @@ class QueueBacklog(NamedTuple):
         return self.awaiting + self.in_line
 
 
+def skip_scan(name: str, table: str, key: str, condition: str = "true", *, by_backend: bool = False) -> str:
+    """Return a recursive CTE that selects the distinct values of `key`, which lists the first columns of an index.
+
+    It needs only one index lookup for each value. This is raw SQL because the ORM has no WITH RECURSIVE.
+
+    Args:
+        by_backend: include only the backend in the parameter `backend`, unless that is NULL. See `LANES_CTE`.
+    """
+    previous = ", ".join(f"{name}.{column}" for column in key.split(", "))
+    in_backend = "AND (%(backend)s::text IS NULL OR backend {} %(backend)s)" if by_backend else ""
+    return f"""{name} AS (
+    (SELECT {key} FROM {table} WHERE {condition} {in_backend.format("=")} ORDER BY {key} LIMIT 1)
+    UNION ALL
+    SELECT following.* FROM {name} CROSS JOIN LATERAL (
+        SELECT {key} FROM {table} WHERE {condition} AND ({key}) > ({previous}) {in_backend.format("<=")}
+        ORDER BY {key} LIMIT 1) AS following
+)"""
+
+
 #: A recursive CTE that selects the first waiting task of each lane. Like a claim, it needs only one index lookup per
 #: lane. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every
 #: step. This is raw SQL because the ORM has no WITH RECURSIVE.
@@ -212,16 +231,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
 
 # Counts the tasks in each queue that are held back by limits. It finds the queues with a skip scan, like `LANES_CTE`.
 _IN_LINE = f"""/* dhara:stats_in_line */
-WITH RECURSIVE used AS (
-    (SELECT backend, queue FROM dhara_task
-     WHERE {IN_LINE} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, queue LIMIT 1)
-    UNION ALL
-    SELECT following.* FROM used CROSS JOIN LATERAL (
-        SELECT backend, queue FROM dhara_task
-        WHERE {IN_LINE} AND (backend, queue) > (used.backend, used.queue)
-          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
-        ORDER BY backend, queue LIMIT 1) AS following
-)
+WITH RECURSIVE {skip_scan("used", "dhara_task", "backend, queue", IN_LINE, by_backend=True)}
 SELECT backend, queue, 0, number, number >= {DEPTH_LIMIT}
 FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
     SELECT count(*) AS number FROM (

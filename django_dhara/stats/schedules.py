@@ -16,6 +16,7 @@ from django_dhara.events import topics
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.stats.current import skip_scan
 from django_dhara.tasks import registry
 
 #: A schedule is late if its slot has been due for this many seconds and no worker has started it.
@@ -183,15 +184,7 @@ class TopicActivity(NamedTuple):
 #: Finds the last event of each topic with one index lookup per topic, however many events there are. The recursive part
 #: uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every step.
 _PUBLISHED = f"""/* dhara:stats_topics */
-WITH RECURSIVE known AS (
-    (SELECT backend, topic FROM dhara_event WHERE {_IN_BACKEND} ORDER BY backend, topic LIMIT 1)
-    UNION ALL
-    SELECT following.* FROM known CROSS JOIN LATERAL (
-        SELECT backend, topic FROM dhara_event
-        WHERE (backend, topic) > (known.backend, known.topic)
-          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
-        ORDER BY backend, topic LIMIT 1) AS following
-)
+WITH RECURSIVE {skip_scan("known", "dhara_event", "backend, topic", by_backend=True)}
 SELECT known.backend, known.topic, last.published_at, last.tasks <> '{{}}' AS was_heard,
        last.published_at > statement_timestamp() - interval '{RECENT_EVENT_SECONDS} seconds' AS is_recent
 FROM (SELECT * FROM known LIMIT {MAX_ROWS}) AS known CROSS JOIN LATERAL (

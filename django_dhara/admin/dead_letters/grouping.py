@@ -27,6 +27,7 @@ from django_dhara.database import sql
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.states import State
+from django_dhara.stats.current import skip_scan
 
 #: The maximum number of dead tasks to count and of groups to list. If there are more than `MAX_COUNTED` dead tasks,
 #: only the tasks of up to `MAX_FUNCTIONS` functions are counted.
@@ -59,15 +60,8 @@ FROM few CROSS JOIN LATERAL (
           LIMIT (SELECT %(most)s / greatest(count(*), 1) FROM few)) AS dead
     GROUP BY 1, 2) AS one
 """
-_FUNCTIONS_CTE = """
-WITH RECURSIVE known AS (
-    (SELECT backend, function FROM dhara_task WHERE state = 'DEAD' ORDER BY backend, function LIMIT 1)
-    UNION ALL
-    SELECT following.* FROM known CROSS JOIN LATERAL (
-        SELECT backend, function FROM dhara_task
-        WHERE state = 'DEAD' AND (backend, function) > (known.backend, known.function)
-        ORDER BY backend, function LIMIT 1) AS following
-),
+_FUNCTIONS_CTE = f"""
+WITH RECURSIVE {skip_scan("known", "dhara_task", "backend, function", "state = 'DEAD'")},
 few AS MATERIALIZED (
     SELECT * FROM known WHERE %(function)s::text IS NULL OR function = %(function)s LIMIT %(functions)s
 )"""

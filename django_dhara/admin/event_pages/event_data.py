@@ -20,6 +20,7 @@ from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
 from django_dhara.events import topics
 from django_dhara.models import Event, Task
+from django_dhara.stats.current import skip_scan
 from django_dhara.tasks.backends import database_aliases
 from django_dhara.tasks.shards import database_of, expand
 
@@ -66,13 +67,7 @@ def load_subscriptions() -> Subscriptions:
 # There can be millions of events, so this query finds the distinct topics by jumping from one to the next in the index
 # (a skip scan). The ORM cannot express that.
 _TOPICS = f"""/* dhara:topics */
-WITH RECURSIVE topic AS (
-    (SELECT backend, topic FROM dhara_event ORDER BY backend, topic LIMIT 1)
-    UNION ALL
-    SELECT next.backend, next.topic FROM topic CROSS JOIN LATERAL (
-        SELECT backend, topic FROM dhara_event WHERE (backend, topic) > (topic.backend, topic.topic)
-        ORDER BY backend, topic LIMIT 1) AS next
-)
+WITH RECURSIVE {skip_scan("topic", "dhara_event", "backend, topic")}
 SELECT backend, topic,
        (SELECT max(published_at) FROM dhara_event AS event
         WHERE event.backend = topic.backend AND event.topic = topic.topic),

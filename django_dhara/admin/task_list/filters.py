@@ -19,6 +19,7 @@ from django_dhara.database import sql
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
+from django_dhara.stats.current import skip_scan
 
 #: The maximum number of choices in a filter.
 MAX_CHOICES = 30
@@ -43,14 +44,7 @@ class FilterNames:
 # names are collected from the newest tasks and the most recent dead tasks. This is raw SQL because the ORM does not
 # support WITH RECURSIVE.
 _FILTER_NAMES_SQL = f"""/* dhara:admin_known */
-WITH RECURSIVE waiting AS (
-    (SELECT backend, queue FROM dhara_task WHERE {WAITING} ORDER BY backend, queue LIMIT 1)
-    UNION ALL
-    SELECT following.* FROM waiting CROSS JOIN LATERAL (
-        SELECT backend, queue FROM dhara_task
-        WHERE {WAITING} AND (backend, queue) > (waiting.backend, waiting.queue)
-        ORDER BY backend, queue LIMIT 1) AS following
-),
+WITH RECURSIVE {skip_scan("waiting", "dhara_task", "backend, queue", WAITING)},
 recent AS MATERIALIZED (
     (SELECT function, queue, NULL AS error_class FROM dhara_task ORDER BY id DESC LIMIT 3000)
     UNION ALL
