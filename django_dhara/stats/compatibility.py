@@ -220,11 +220,10 @@ class _Comparison:
         if any(fnmatchcase(function, pattern) for pattern in self._options.unchecked_functions):
             return None
         try:
-            task = registry.resolve(function)
+            return registry.resolve(function)
         except Exception as error:  # noqa: BLE001 - importing a module can raise anything
             self._add("function", function, " ".join(str(error).removeprefix(f"{function}: ").split()), "", count)
             return None
-        return task
 
     def _compare_calls(self) -> None:
         functions = list(self._tasks)

@@ -89,10 +89,8 @@ LIMIT {limits.MAX_KEYS}
 def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iterator[Backlog]:
     names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
     rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
-    keys, functions = (
-        {make_limit_key(*row) for row in rows},
-        {paused_function.function for paused_function in survey.paused_functions},
-    )
+    keys = {make_limit_key(*row) for row in rows}
+    functions = {paused_function.function for paused_function in survey.paused_functions}
     for backlog in survey.backlogs:
         if backlog.is_queue_paused or backlog.lane.function in functions or keys & backlog.names:
             continue
@@ -181,12 +179,11 @@ def _served_queue_problems(
     }
     for function in sorted({backlog.lane.function for backlog in lanes}):
         function_backlogs = [backlog for backlog in lanes if backlog.lane.function == function]
+        depth = _total_depth(function_backlogs)
         if names := {name for backlog in function_backlogs for name in backlog.names & undeclared_limits}:
-            yield HeldProblem(
-                "limit_unknown", summary.backend, _total_depth(function_backlogs), queue, function, min(names)
-            )
-        elif _has_lasted(_total_depth(function_backlogs).since, now, LONG_WAIT_SECONDS):
-            yield HeldProblem("line_behind", summary.backend, _total_depth(function_backlogs), queue, function)
+            yield HeldProblem("limit_unknown", summary.backend, depth, queue, function, min(names))
+        elif _has_lasted(depth.since, now, LONG_WAIT_SECONDS):
+            yield HeldProblem("line_behind", summary.backend, depth, queue, function)
 
 
 def _pause_problems(summary: HeldSummary, now: datetime) -> Iterator[HeldProblem]:

@@ -121,18 +121,13 @@ def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], max
     first_tasks: list[list[Line]] = [[] for _ in lanes]
     for index, *line in execute(_FIRST_TASKS, _lane_parameters(backend, lanes, quotas)):
         first_tasks[index - 1].append(Line(lanes[index - 1], *line))
-    return [
-        _make_backlog(
-            lines, Depth(count, count == max_count), is_paused=paused[lines[0].lane], has_more=len(lines) == quota
-        )
-        for lines, count, quota in zip(first_tasks, counts, quotas, strict=True)
-        if lines
-    ]
-
-
-def _make_backlog(lines: list[Line], depth: Depth, *, is_paused: bool, has_more: bool) -> Backlog:
-    names = frozenset(split_key(key)[0] for line in lines for key in split_line(line.text))
-    return Backlog(lines[0].lane, is_paused, depth._replace(since=_due_since(lines[0])), names, lines, has_more)
+    result = []
+    for lane, lines, count, quota in zip(lanes, first_tasks, counts, quotas, strict=True):
+        if lines:
+            names = frozenset(split_key(key)[0] for line in lines for key in split_line(line.text))
+            depth = Depth(count, count == max_count, _due_since(lines[0]))
+            result.append(Backlog(lane, paused[lane], depth, names, lines, has_more_lines=len(lines) == quota))
+    return result
 
 
 def _due_since(line: Line) -> datetime | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -94,7 +94,7 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready_count = sum(queue.ready for queue in queues)
-        if since and queue_problem(_seconds_since(facts, since), is_served=False):
+        if since and queue_problem((facts.now - since).total_seconds(), is_served=False):
             message = ngettext(
                 "No worker is alive, and %(number)s task is ready.",
                 "No worker is alive, and %(number)s tasks are ready.",
@@ -105,24 +105,22 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
 
 
 def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
-    names = {"queue": isolate_name(queue.queue), "number": _format_ready_count(queue)}
-    fields = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
+    names = {"queue": isolate_name(queue.queue), "number": format_number(queue.ready) + "+" * queue.is_capped}
+    make_item = partial(AttentionItem, backend=queue.backend, queue=queue.queue, number=queue.ready)
     if queue.paused_at:
         if queue.in_line and not queue.ready:
             message = _("Queue %(queue)s is paused, and tasks with limits are waiting.") % names
-            return AttentionItem(
-                "paused", "warning", message, queue.paused_at, queue.backend, queue.queue, number=queue.in_line
-            )
+            return make_item("paused", "warning", message, queue.paused_at, number=queue.in_line)
         if not queue.ready:
             message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
-            return AttentionItem("paused", "notice", message, queue.paused_at, **fields)  # type: ignore[arg-type]
+            return make_item("paused", "notice", message, queue.paused_at)
         message = ngettext(
             "Queue %(queue)s is paused, and %(number)s task is waiting.",
             "Queue %(queue)s is paused, and %(number)s tasks are waiting.",
             queue.ready,
         )
-        return AttentionItem("paused", "warning", message % names, queue.paused_at, **fields)  # type: ignore[arg-type]
-    wait_seconds = _seconds_since(facts, queue.ready_since) if queue.ready_since else 0.0
+        return make_item("paused", "warning", message % names, queue.paused_at)
+    wait_seconds = (facts.now - queue.ready_since).total_seconds() if queue.ready_since else 0.0
     problem = queue_problem(wait_seconds, is_served=_is_served(facts, queue.backend, queue.queue))
     if problem == "unserved":
         message = ngettext(
@@ -130,7 +128,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
             queue.ready,
         )
-        return AttentionItem("unserved", "harm", message % names, queue.ready_since, **fields)  # type: ignore[arg-type]
+        return make_item("unserved", "harm", message % names, queue.ready_since)
     if problem == "behind":
         message = _("Queue %(queue)s is behind: %(number)s ready, the oldest waiting for %(span)s; %(trend)s.")
         message %= {
@@ -138,7 +136,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "span": format_duration(wait_seconds),
             "trend": _describe_trend(queue.queue, facts, wait_seconds),
         }
-        return AttentionItem("behind", "harm", message, queue.ready_since, **fields)  # type: ignore[arg-type]
+        return make_item("behind", "harm", message, queue.ready_since)
     return None
 
 
@@ -289,12 +287,9 @@ def _join_names(names: Sequence[str]) -> str:
 
 def _worker_label(worker: WorkerInfo, facts: Facts) -> str:
     """Return the worker's name, followed by its host and pid if another worker has the same name."""
+    name = isolate_name(worker.name)
     same_name_count = sum(other.name == worker.name for other in facts.workers or ())
-    return (
-        isolate_name(worker.name)
-        if same_name_count < 2
-        else f"{isolate_name(worker.name)} ({isolate_name(worker.host)}:{worker.pid})"
-    )
+    return name if same_name_count < 2 else f"{name} ({isolate_name(worker.host)}:{worker.pid})"
 
 
 #: The messages for workers that stopped sending heartbeats without shutting down.
@@ -439,11 +434,3 @@ def describe_range(range_: Range) -> str:
         "24h": _("the last 24 hours"),
         "7d": _("the last 7 days"),
     }[range_.name]
-
-
-def _format_ready_count(queue: QueueBacklog) -> str:
-    return f"{format_number(queue.ready)}+" if queue.is_capped else format_number(queue.ready)
-
-
-def _seconds_since(facts: Facts, since: datetime) -> float:
-    return (facts.now - since) / timedelta(seconds=1)

@@ -44,39 +44,28 @@ UPDATE dhara_minute AS minute SET
 FROM keeper WHERE minute.id = ANY (keeper.ids) RETURNING 1
 """
 
-# All workers lock the target rows in the same order, so that they wait for each other instead of deadlocking.
-_MOVE = """/* dhara:roll_up */
+
+def _build_move_sql(source: str, time: str, step: str, old: str) -> str:
+    columns = ", ".join(COUNTED)
+    sums = ", ".join(f"sum({name})" for name in COUNTED)
+    # All workers lock the target rows in the same order, so that they wait for each other instead of deadlocking.
+    return f"""/* dhara:roll_up */
 WITH gone AS (
     DELETE FROM {source} WHERE id = ANY (ARRAY(
         SELECT id FROM {source} WHERE {old} ORDER BY {time} LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-    RETURNING date_bin('{step}', {time}, {origin}) AS start, backend, queue, function, run_seconds, wait_seconds,
+    RETURNING date_bin('{step}', {time}, {ORIGIN}) AS start, backend, queue, function, run_seconds, wait_seconds,
               run_histogram, wait_histogram, {columns}
 ),
 moved AS (
     INSERT INTO dhara_quarter AS quarter (start, backend, queue, function, run_seconds, wait_seconds,
                                           run_histogram, wait_histogram, {columns})
     SELECT start, backend, queue, function, sum(run_seconds), sum(wait_seconds),
-           {run_histogram}, {wait_histogram}, {sums}
+           {merge_histograms_sql("run_histogram")}, {merge_histograms_sql("wait_histogram")}, {sums}
     FROM gone GROUP BY start, backend, queue, function ORDER BY start, backend, queue, function
-    ON CONFLICT (start, backend, queue, function) DO UPDATE SET {added}
+    ON CONFLICT (start, backend, queue, function) DO UPDATE SET {upsert_assignments("quarter")}
 )
 SELECT count(*) FROM gone
 """
-
-
-def _build_move_sql(source: str, time: str, step: str, old: str) -> str:
-    return _MOVE.format(
-        source=source,
-        time=time,
-        step=step,
-        old=old,
-        origin=ORIGIN,
-        columns=", ".join(COUNTED),
-        sums=", ".join(f"sum({name})" for name in COUNTED),
-        run_histogram=merge_histograms_sql("run_histogram"),
-        wait_histogram=merge_histograms_sql("wait_histogram"),
-        added=upsert_assignments("quarter"),
-    )
 
 
 def _cutoff_sql(step: str, retention: str) -> str:

@@ -202,10 +202,8 @@ def read_topic_activity(execute: Execute, backend: str | None) -> list[TopicActi
 
 def find_unsubscribed_topics(execute: Execute, backend: str | None) -> list[TopicActivity]:
     """Return the topics that had a recent event but have no subscribers."""
-    candidates = [
-        activity for activity in read_topic_activity(execute, backend) if activity.is_recent and not activity.was_heard
-    ]
-    return [activity for activity in candidates if activity.topic not in _subscribed_topics()] if candidates else []
+    unheard = (each for each in read_topic_activity(execute, backend) if each.is_recent and not each.was_heard)
+    return [activity for activity in unheard if activity.topic not in _subscribed_topics()]
 
 
 def _subscribed_topics() -> Collection[str]:
