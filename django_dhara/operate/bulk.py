@@ -134,7 +134,7 @@ def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[
             if is_first:
                 raise
             return
-        chunks = [scan.ids[start : start + batch] for start in range(0, len(scan.ids), batch)] or [[]]
+        chunks = [*sql.chunks(scan.ids, batch)] or [[]]
         for chunk in chunks[:-1]:
             yield chunk, chunk[-1]
         yield chunks[-1], scan.last

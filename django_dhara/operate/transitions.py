@@ -49,14 +49,22 @@ class Tally:
     resolved: int = 0
 
 
+def _held_cte(applies: str, columns: str = "id") -> str:
+    """Return the CTE `held`, which locks those of the given tasks that meet the condition `applies`."""
+    return f"""held AS MATERIALIZED (
+    SELECT {columns} FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}
+    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
+)"""
+
+
+_IS_UNFINISHED = "state IN ('PENDING', 'HELD', 'RUNNING')"
+_IS_REVIVABLE = "state IN ('DEAD', 'CANCELED')"
+_IS_SCHEDULED = "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()"
+
 #: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
 #: instructs the task's worker to stop it.
-_CANCEL = """/* dhara:cancel */
-WITH held AS MATERIALIZED (
-    SELECT id, state, worker_id, cancel_requested_at IS NULL AS is_new FROM dhara_task
-    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD', 'RUNNING')
-    ORDER BY id FOR NO KEY UPDATE {skip_locked}
-),
+_CANCEL = f"""/* dhara:cancel */
+WITH {_held_cte(_IS_UNFINISHED, "id, state, worker_id, cancel_requested_at IS NULL AS is_new")},
 changed AS (
     UPDATE dhara_task AS task
     SET state = CASE held.state WHEN 'RUNNING' THEN task.state ELSE 'CANCELED' END,
@@ -70,7 +78,7 @@ command AS (
     SELECT worker_id, 'CANCEL', jsonb_build_object('task', id, 'lease', lease), statement_timestamp()
     FROM changed WHERE state = 'RUNNING' AND is_new
 )
-{followers_cte}
+{{followers_cte}}
 SELECT id, CASE state WHEN 'RUNNING' THEN 'requested' ELSE 'canceled' END, backend,
        CASE state WHEN 'RUNNING' THEN queue END
 FROM changed
@@ -83,10 +91,7 @@ _WAITING_STATE = "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 
 
 #: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
 _REVIVE = f"""/* dhara:revive */
-WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
-    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-){REOPEN}
+WITH {_held_cte(_IS_REVIVABLE)}{REOPEN}
 UPDATE dhara_task AS task
 SET state = {_WAITING_STATE}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
@@ -100,12 +105,8 @@ _RESOLVED = f"""/* dhara:find_resolved */
 SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVED})
   AND NOT starts_with(error_fingerprint, '{EXPECTED}')"""
 
-_RUN_NOW = """/* dhara:run_now */
-WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task
-    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()
-    ORDER BY id FOR NO KEY UPDATE {skip_locked}
-)
+_RUN_NOW = f"""/* dhara:run_now */
+WITH {_held_cte(_IS_SCHEDULED)}
 UPDATE dhara_task AS task SET run_at = statement_timestamp()
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
@@ -118,10 +119,7 @@ _WITH_FLAG = with_option_sql("task.metadata", RUN_NOW, "true").replace("{}", "{{
 #: Moves the deadline of a sleep to the present. A running task may have read the old deadline, so it gets the flag that
 #: cancels the delay of its next snooze; see `wake.py`. Claims and the settling of a run wait for the row's lock.
 _SKIP_SLEEP = f"""/* dhara:skip_sleep */
-WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {_SLEEPS}
-    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-),
+WITH {_held_cte(_SLEEPS)},
 skipped AS (
     UPDATE dhara_step AS step SET deadline = statement_timestamp()
     FROM held WHERE task_id = held.id AND {_IS_SLEEP} RETURNING task_id
@@ -133,33 +131,25 @@ FROM skipped WHERE task.id = ANY (ARRAY[skipped.task_id])
 RETURNING task.id, 'skipped', task.backend, task.queue
 """
 
-#: The SQL template for changing a pending or held task. The placeholder `applies` is a condition that excludes tasks
-#: that already have the new value.
-_MOVE = """/* dhara:{verb} */
-WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}
-    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-)
+
+def _move_sql(verb: str, applies: str, change: str, action: str) -> str:
+    """Return SQL that changes pending or held tasks. `applies` excludes the tasks that already have the new value."""
+    return f"""/* dhara:{verb} */
+WITH {_held_cte(applies)}
 UPDATE dhara_task AS task SET {change}
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, '{action}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
 """
 
+
 _IS_IN_ANOTHER_QUEUE = "state IN ('PENDING', 'HELD') AND queue <> %(queue)s AND backend <> ALL (%(without)s::text[])"
 _HAS_ANOTHER_PRIORITY = "state IN ('PENDING', 'HELD') AND priority <> %(priority)s"
 _IS_DUE_SOONER = "state IN ('PENDING', 'HELD') AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)"
 
-_CHANGE_QUEUE = _MOVE.format(
-    verb="change_queue", applies=_IS_IN_ANOTHER_QUEUE, change="queue = %(queue)s", action="moved"
-)
-_CHANGE_PRIORITY = _MOVE.format(
-    verb="change_priority", applies=_HAS_ANOTHER_PRIORITY, change="priority = %(priority)s", action="moved"
-)
-_SNOOZE = _MOVE.format(
-    verb="put_off",
-    applies=_IS_DUE_SOONER,
-    change="run_at = statement_timestamp() + make_interval(secs => %(seconds)s)",
-    action="snoozed",
+_CHANGE_QUEUE = _move_sql("change_queue", _IS_IN_ANOTHER_QUEUE, "queue = %(queue)s", "moved")
+_CHANGE_PRIORITY = _move_sql("change_priority", _HAS_ANOTHER_PRIORITY, "priority = %(priority)s", "moved")
+_SNOOZE = _move_sql(
+    "put_off", _IS_DUE_SOONER, "run_at = statement_timestamp() + make_interval(secs => %(seconds)s)", "snoozed"
 )
 
 _IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
@@ -172,10 +162,7 @@ COPY_KEY = f"'{COPY_OF}' || {{task}}.id || ' after run ' || {{task}}.lease"
 
 #: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
 _COPY = f"""/* dhara:copy */
-WITH held AS MATERIALIZED (
-    SELECT * FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
-    ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-),
+WITH {_held_cte(_IS_REVIVABLE, "*")},
 copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
                         timeout, metadata, parent_id, enqueued_at, run_at, state, line, awaits)
@@ -224,7 +211,7 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
             If False, locked rows are skipped and counted as `busy`. Only pass True with a single id, because two calls
             that wait for several rows could deadlock.
     """
-    return _apply_change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
+    return _apply_change(execute, _CANCEL, list(ids), _IS_UNFINISHED, wait=wait)
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
@@ -235,7 +222,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     """
     ids = list(ids)
     resolved_ids = {id_ for (id_,) in execute(_RESOLVED, {"id": ids})}
-    tally = _apply_change(execute, _REVIVE, ids, "state IN ('DEAD', 'CANCELED')", wait=wait)
+    tally = _apply_change(execute, _REVIVE, ids, _IS_REVIVABLE, wait=wait)
     tally.resolved = len(resolved_ids.intersection(revived_ids := tally.changed.get("revived", ())))
     take_places(execute, revived_ids)
     if len(revived_ids) > 1:
@@ -245,9 +232,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """Like `run_now`, but for many tasks. See `cancel_all` for `wait`."""
-    return _apply_change(
-        execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
-    )
+    return _apply_change(execute, _RUN_NOW, list(ids), _IS_SCHEDULED, wait=wait)
 
 
 def skip_sleep_all(execute: Execute, ids: Sequence[UUID], *, step: str, wait: bool = False) -> Tally:
@@ -290,17 +275,10 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     # Try the remaining tasks again, since they may have been needed only by tasks that were just deleted.
     if deleted_ids and (kept_ids := candidate_ids.difference(deleted_ids)):
         second_pass = remove_tasks(execute, "delete", lock_query, {"id": list(kept_ids)})
-        deleted_ids, discarded_ids = (
-            deleted_ids + second_pass.deleted,
-            list({*discarded_ids, *second_pass.discarded}.difference(second_pass.deleted)),
-        )
-    tally = Tally(
-        {
-            action: changed_ids
-            for action, changed_ids in (("deleted", deleted_ids), ("discarded", discarded_ids))
-            if changed_ids
-        }
-    )
+        deleted_ids = deleted_ids + second_pass.deleted
+        discarded_ids = list({*discarded_ids, *second_pass.discarded}.difference(second_pass.deleted))
+    changed = {"deleted": deleted_ids, "discarded": discarded_ids}
+    tally = Tally({action: changed_ids for action, changed_ids in changed.items() if changed_ids})
     if candidate_ids := candidate_ids.difference(deleted_ids, discarded_ids):
         _count_unchanged(execute, tally, deletable_condition, {"id": list(candidate_ids)})
     return tally
