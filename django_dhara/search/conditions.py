@@ -259,9 +259,7 @@ def _full_path(path: list[str]) -> list[str]:
 
 def find_worker_ids(value: language.Value, alias: str) -> Iterable[UUID]:
     """Return the ids of the workers with this name, host or host:pid."""
-    condition = _match_name("name", value, plain=Q(name=value.text)) | _match_name(
-        "host", value, plain=Q(host=value.text)
-    )
+    condition = _match_column("name", value) | _match_column("host", value)
     host, _, pid = value.text.rpartition(":")
     if host and pid.isdecimal() and int(pid) < 2**31:
         condition |= Q(host=host, pid=int(pid))

@@ -112,7 +112,7 @@ class Search:
         """Return a copy with absolute times instead of relative ones, so that its meaning does not change over time."""
 
         def make_absolute(term: Term) -> Term:
-            if FIELDS.get(term.field, _BARE_WORD_FIELD).check is not _check_time:
+            if term.field not in _TIME_FIELDS:
                 return term
             return replace(
                 term, values=tuple(Value(parse_moment(text, now).isoformat(), exact=True) for text in term.texts)
@@ -252,8 +252,6 @@ def is_id(text: str) -> bool:
     return bool(_HEX.fullmatch(text)) and 4 <= len(text.replace("-", "")) <= 32
 
 
-_BARE_WORD_FIELD = Field(_check_text, "", "")
-
 FIELDS: Mapping[str, Field] = {
     "state": Field(
         _check_choice("state", STATES),
@@ -303,7 +301,7 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy("an argument, by name or position; dots lead to nested values; order_id=42 works, too"),
     ),
 }
-_SINGLE_VALUE_FIELDS = {"after", "before", "finished_after", "finished_before"}
+_TIME_FIELDS = {"after", "before", "finished_after", "finished_before"}
 
 
 def parse(text: str, *, is_kept: bool = False) -> Search:
@@ -332,33 +330,24 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     return Search(tuple(terms))
 
 
-class _Word(NamedTuple):
-    """A whitespace-separated part of a search. Spaces inside quotes do not separate words."""
-
-    position: int
-    text: str
+def _split_words(text: str) -> Iterator[re.Match[str]]:
+    """Find the whitespace-separated parts of a search. Spaces inside quotes do not separate words."""
+    return re.finditer(rf'(?:(?<![^\s:,=-])(?:{QUOTED})|"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL)
 
 
-def _split_words(text: str) -> Iterator[_Word]:
-    for match in re.finditer(rf'(?:(?<![^\s:,=-])(?:{QUOTED})|"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL):
-        yield _Word(match.start(), match.group())
-
-
-def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
+def _parse_term(word: re.Match[str], problems: list[Problem]) -> Term | None:
     """Parse a word into a term. If the word is invalid, append an error to `problems` and return None."""
-    negated = word.text.startswith("-")
+    negated = word[0].startswith("-")
     try:
-        name, colon, value_text = _split_field(word.text[negated:])
+        name, colon, value_text = _split_field(word[0][negated:])
         if negated and not name:
             _check_is_not_a_field(value_text)
-        values = _parse_values(
-            value_text, max_values=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon)
-        )
+        values = _parse_values(value_text, max_values=1 if name in _TIME_FIELDS else MAX_VALUES, is_list=bool(colon))
         check = _get_field(name).check if colon else _check_word
         cleaned_values = tuple(check(value) for value in values)
     except _InvalidTerm as error:
-        instead = word.text.replace(error.part, error.instead, 1) if error.instead else ""
-        problems.append(Problem(word.position, word.text, str(error), instead))
+        instead = word[0].replace(error.part, error.instead, 1) if error.instead else ""
+        problems.append(Problem(word.start(), word[0], str(error), instead))
         return None
     return Term(name or TEXT, tuple(dict.fromkeys(cleaned_values)), negated)
 

@@ -292,9 +292,7 @@ def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime 
 
     def scan_window(window: int) -> ScanBatch:
         keys = _matching_keys(alias, source, condition, start, size, window)
-        if len(keys) == size:
-            return ScanBatch([id_ for [id_] in keys], keys[-1][0])
-        end = _window_end(source, start, window)
+        end = keys[-1] if len(keys) == size else _window_end(source, start, window)
         return ScanBatch([id_ for [id_] in keys], end[0] if end else None)
 
     return _run_with_time_limit(alias, search, scan_window)

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal
+from typing import Literal
 from uuid import UUID
 
-from django.db import connections
-
 from django_dhara.access import redaction
+from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
@@ -101,9 +100,7 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
     ]
     if not key_terms:
         return None
-    with connections[alias].cursor() as cursor:
-        cursor.execute(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})
-        functions = [function for [function] in cursor.fetchall()]
+    functions = [function for [function] in sql.on(alias)(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})]
     if len(functions) > MAX_FUNCTIONS:
         return None
     tasks_with_key = tasks.filter(
@@ -150,11 +147,9 @@ def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datet
         finished_tasks = _filter_by_finish_time(
             search, tasks.filter(state=states.pop(), finished_at__isnull=False), now
         )
-        return (
-            _source_if_small((finished_tasks.order_by("finished_at"),))
-            if by_id
-            else Source((finished_tasks,), "finished_at", of_states=True)
-        )
+        if by_id:
+            return _source_if_small((finished_tasks.order_by("finished_at"),))
+        return Source((finished_tasks,), "finished_at", of_states=True)
     return None
 
 
@@ -256,19 +251,14 @@ def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -
 
 def _filter_by_id_range(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
     """Restrict the queryset to the range of ids that can match, based on the search's id and enqueue time terms."""
-    for low, high in _id_ranges(search):
-        tasks = tasks.filter(id__gte=low, id__lte=high)
+    for term in search.of("id"):
+        lows, highs = zip(*map(id_range, term.texts), strict=True)
+        tasks = tasks.filter(id__gte=min(lows), id__lte=max(highs))
     for term in search.of("after"):
         tasks = tasks.filter(id__gte=_min_id_at(parse_moment(term.texts[0], now) - CLOCK_TOLERANCE))
     for term in search.of("before"):
         tasks = tasks.filter(id__lte=_min_id_at(parse_moment(term.texts[0], now) + CLOCK_TOLERANCE))
     return tasks
-
-
-def _id_ranges(search: Search) -> Any:
-    for term in search.of("id"):
-        ranges = [id_range(text) for text in term.texts]
-        yield min(low for low, _ in ranges), max(high for _, high in ranges)
 
 
 def _min_id_at(moment: datetime) -> UUID:
