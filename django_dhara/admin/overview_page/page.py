@@ -48,6 +48,8 @@ _LABELS = {
 #: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
+#: The percentiles that are shown on a card, below the median.
+_TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
 def overview_context(request: HttpRequest) -> dict[str, Any]:
@@ -240,6 +242,6 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
     for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = ", ".join(
             f"{name} {format_short_time(get_percentile(fraction))}".replace(" ", NO_BREAK)
-            for name, fraction in graphs.PERCENTILES[1:]
+            for name, fraction in _TAIL_PERCENTILES
         )
         yield Card(label, format_short_time(get_percentile(0.5)), detail if total.runs else "", "")

@@ -88,7 +88,7 @@ class TaskData:
     #: The current time on the database server, used to format relative times.
     now: datetime
     #: The most recent attempts, oldest first. `more_attempts` is the number of older attempts that are not shown.
-    attempts: Sequence[Any] = ()
+    attempts: Sequence[Attempt] = ()
     more_attempts: int = 0
     workers: Mapping[UUID, Worker]
     #: The admin log entries, or None if they took too long to load.

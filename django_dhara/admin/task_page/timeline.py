@@ -280,7 +280,7 @@ def _attempt_events(data: TaskData) -> Iterator[Event]:
             text = _("Attempt {}, numbered from 1 again after a manual retry: {} after {}")
         title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
         error_class = format_name(error_name(attempt.error_class))
-        error = format_html("<code>{}</code> {}", error_class, first_line(attempt.message_text))
+        error = format_html("<code>{}</code> {}", error_class, first_line(attempt.message_text))  # type: ignore[attr-defined]
         detail = format_html(_("{} on {}"), error, worker_link(data, attempt.worker_id))
         yield _make_event(data, attempt.ended_at, "dead", title, detail)
 
