@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any, ClassVar
-from urllib.parse import urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -14,11 +13,12 @@ from django.db.models import Model, QuerySet
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, reverse
+from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
+from django_dhara.admin.links import with_query
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
 from django_dhara.admin.text import visible
@@ -63,6 +63,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             if isinstance(pattern, URLPattern):
                 pattern.callback = asks_to_migrate(self._needs_postgresql(pattern.callback))
         return patterns
+
+    def admin_path(self, route: str, view: Callable[..., Any], name: str, **kwargs: Any) -> URLPattern:
+        """Return the URL pattern of a view, protected by `admin_view()`. The view also receives `kwargs`."""
+        return path(route, self.admin_site.admin_view(view), kwargs, name)
 
     def _needs_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
         notice_view = self.admin_site.admin_view(self._unsupported_view)
@@ -163,8 +167,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             more: the labels and URLs of the intermediate pages.
             query: query parameters for the URL of the list.
         """
-        list_url = f"{self.changelist_url}?{urlencode(query)}" if query else self.changelist_url
-        links = [(capfirst(str(self.opts.verbose_name_plural)), list_url), *more]
+        links = [(capfirst(str(self.opts.verbose_name_plural)), with_query(self.changelist_url, query)), *more]
         return {"links": links}
 
     @property

@@ -134,7 +134,7 @@ def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[
             if is_first:
                 raise
             return
-        chunks = [scan.ids[start : start + batch] for start in range(0, len(scan.ids), batch)] or [[]]
+        chunks = [*sql.chunks(scan.ids, batch)] or [[]]
         for chunk in chunks[:-1]:
             yield chunk, chunk[-1]
         yield chunks[-1], scan.last
@@ -162,18 +162,3 @@ def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_CO
         )
     task_search = search.parse(change.search, is_kept=True)
     return search.count(alias, task_search, most=most, below=change.cursor, until=change.created_at)
-
-
-__all__ = [
-    "BATCH_SIZE",
-    "BUSY",
-    "MISSING",
-    "REFUSED",
-    "SEARCH_SIZE",
-    "STEP_SECONDS",
-    "count_outcomes",
-    "count_remaining",
-    "create",
-    "step",
-    "stop",
-]

@@ -6,7 +6,6 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
-from urllib.parse import urlencode
 from uuid import UUID
 
 import django
@@ -16,7 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signing import BadSignature
 from django.forms.widgets import Media
 from django.http import HttpRequest, HttpResponse
-from django.urls import path, reverse
+from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import links
@@ -32,7 +31,7 @@ def progress_page_url(model_admin: Any, action: str, result: TaskResult) -> str:
     """Return the URL of a task's progress on an admin site, or else the public one, or "" if there is neither."""
     grant, _report = make_grant(result, expires=EXPIRY)
     if url := links.admin_url(model_admin.admin_site.name, "task_progress", grant.sign()):
-        return f"{url}?{urlencode({'model': model_admin.opts.label_lower, 'action': action})}"
+        return links.with_query(url, {"model": model_admin.opts.label_lower, "action": action})
     with suppress(ImproperlyConfigured):
         return public_url(grant)
     return ""
@@ -42,8 +41,10 @@ class ProgressAdmin(ReadOnlyAdmin):
     """Adds the progress page to the task pages."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.progress_view)
-        return [path("progress/<str:signed>/", view, name="dhara_task_progress"), *super().get_urls()]
+        return [
+            self.admin_path("progress/<str:signed>/", self.progress_view, "dhara_task_progress"),
+            *super().get_urls(),
+        ]
 
     def progress_view(self, request: HttpRequest, signed: str) -> HttpResponse:
         return serve(request, signed, partial(self._render_progress, signed))

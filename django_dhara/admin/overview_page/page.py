@@ -102,13 +102,9 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
 
 
 def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
-    pause_times = {
-        make_key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"
-    }
-    authors = (
-        audit.find_authors(Queue, [(queue, paused_at) for queue, paused_at in pause_times.items() if paused_at])
-        if pause_times
-        else {}
+    pauses = [item for item in overview.attention if item.kind == "paused"]
+    authors = audit.find_authors(
+        Queue, [(make_key(item.backend, item.queue), item.since) for item in pauses if item.since]
     )
     for item in overview.attention:
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Any, ClassVar
-from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib import admin, messages
@@ -14,7 +13,6 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -168,9 +166,7 @@ class WorkerAdmin(DetailAdmin):
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
     def _running_tasks_url(self, worker: Any) -> str:
-        url = links.admin_url(self.admin_site.name, "task_changelist")
-        query = {"state": State.RUNNING, "worker": worker.pk, **databases.query_params(worker.database)}
-        return f"{url}?{urlencode(query)}" if url else ""
+        return links.task_list_url(self.admin_site.name, worker.database, state=State.RUNNING, worker=worker.pk)
 
     @admin.display(description=gettext_lazy("5 min"))
     def settled_(self, worker: Any) -> SafeString | str:
@@ -243,10 +239,11 @@ class WorkerAdmin(DetailAdmin):
     # The detail page
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.button_view)
         return [
-            path("<uuid:worker_id>/drain/", view, {"verb": Command.Verb.DRAIN}, "dhara_worker_drain"),
-            path("<uuid:worker_id>/stacks/", view, {"verb": Command.Verb.STACKS}, "dhara_worker_stacks"),
+            self.admin_path("<uuid:worker_id>/drain/", self.button_view, "dhara_worker_drain", verb=Command.Verb.DRAIN),
+            self.admin_path(
+                "<uuid:worker_id>/stacks/", self.button_view, "dhara_worker_stacks", verb=Command.Verb.STACKS
+            ),
             *super().get_urls(),
         ]
 
