@@ -27,7 +27,7 @@ _TAG = "changes"
 _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
 
 
-@endpoint("POST", "/tasks/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.Change})
+@endpoint("POST", "/tasks/cancel", tag=_TAG, needs=CANCEL)
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
@@ -36,7 +36,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
     return _start_change(request, "cancel", selection, selection.status)
 
 
-@endpoint("POST", "/tasks/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Change})
+@endpoint("POST", "/tasks/retry", tag=_TAG, needs=RETRY)
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
@@ -73,13 +73,13 @@ def _run_step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
     return answer
 
 
-@endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Change})
+@endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=VIEW_TASKS)
 def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Show the progress of a bulk change."""
     return _serialize_change(_find_change(change_id, get_caller(request))[1])
 
 
-@endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
+@endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE)
 def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Continue a bulk change for about half a second.
 
@@ -89,7 +89,7 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     return _run_step(alias, change, get_caller(request))
 
 
-@endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
+@endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE)
 def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Stop a bulk change. Changes that were already made are not undone.
 

@@ -22,9 +22,7 @@ from django_dhara.operate.correct import LockedTask, correct, lock_task
 from django_dhara.operate.transitions import Tally
 
 
-@endpoint(
-    "POST", "/tasks/{uuid:task_id}/correct", tag="tasks", needs=CORRECT, answers={200: schemas.Retried}, problems=(409,)
-)
+@endpoint("POST", "/tasks/{uuid:task_id}/correct", tag="tasks", needs=CORRECT, problems=(409,))
 def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArguments) -> schemas.Retried:
     """Correct the arguments of a DEAD or CANCELED task, and retry it.
 

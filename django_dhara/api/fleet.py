@@ -23,7 +23,7 @@ from django_dhara.telemetry import log_lines
 _MAX_ROWS = 500
 
 
-@endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES, answers={200: schemas.Queues})
+@endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES)
 def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
     """List a backend's queues (up to 500). A queue is listed if it is in TASKS, has unfinished tasks, or is paused."""
     backend, caller = scope.backend(query.backend), get_caller(request)
@@ -60,13 +60,13 @@ def _serialize_queue(
     )
 
 
-@endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
+@endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE)
 def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Pause a queue. Workers stop claiming its tasks, but tasks that are already running continue."""
     return _set_paused(request, name, query, paused=True)
 
 
-@endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
+@endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE)
 def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Resume a queue."""
     return _set_paused(request, name, query, paused=False)
@@ -106,7 +106,7 @@ def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
     return [queue for queue in queues if decision.allows(caller, queue)]
 
 
-@endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS, answers={200: schemas.Workers})
+@endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS)
 def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Workers:
     """List the workers of a backend."""
     backend, caller = scope.backend(query.backend), get_caller(request)
@@ -138,7 +138,7 @@ def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
     )
 
 
-@endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS, answers={200: schemas.Stats})
+@endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS)
 def get_stats(request: HttpRequest, query: Query[schemas.StatsQuery]) -> schemas.Stats:
     """Show the current task counts, and statistics for a recent period by queue and function.
 

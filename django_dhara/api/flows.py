@@ -21,7 +21,7 @@ from django_dhara.telemetry import log_lines
 _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
 
 
-@endpoint("GET", _PATH, tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Flow})
+@endpoint("GET", _PATH, tag=_TAG, needs=VIEW_TASKS)
 def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     """Count the tasks in a flow by status.
 
@@ -32,19 +32,19 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
 
-@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.FlowChanged})
+@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL)
 def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Cancel all unfinished tasks in a flow."""
     return _change_flow(request, task_id, Flow.cancel)
 
 
-@endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.FlowChanged})
+@endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY)
 def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Retry the DEAD and CANCELED tasks in a flow."""
     return _change_flow(request, task_id, Flow.revive)
 
 
-@endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, answers={200: schemas.FlowChanged}, problems=(409,))
+@endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, problems=(409,))
 def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Delete all tasks in a finished flow."""
     try:

@@ -59,7 +59,7 @@ class Logs(BaseModel):
     logs: list[Log] = Field(description="The logs, starting with the earliest run.")
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}/logs", tag="tasks", needs=VIEW_LOGS, answers={200: Logs})
+@endpoint("GET", "/tasks/{uuid:task_id}/logs", tag="tasks", needs=VIEW_LOGS)
 def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Logs:
     """Read the logs of a task's runs.
 

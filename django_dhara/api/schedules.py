@@ -52,31 +52,23 @@ from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "schedules"
-_CHANGE_RESPONSES = {200: schedule_schemas.ScheduleChanged}
 #: The number of upcoming run times in a response.
 _UPCOMING_SLOTS = 5
 
 
-@endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE, answers=_CHANGE_RESPONSES)
+@endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE)
 def pause_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Pause a schedule. It enqueues no tasks until it is resumed."""
     return _change_schedule(request, name, query, "pause")
 
 
-@endpoint("POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE, answers=_CHANGE_RESPONSES)
+@endpoint("POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE)
 def resume_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Resume a schedule. It continues at its next scheduled time."""
     return _change_schedule(request, name, query, "resume")
 
 
-@endpoint(
-    "POST",
-    "/schedules/{path:name}/run",
-    tag=_TAG,
-    needs=RUN_SCHEDULE,
-    answers={200: schedule_schemas.ScheduleRun},
-    problems=(409,),
-)
+@endpoint("POST", "/schedules/{path:name}/run", tag=_TAG, needs=RUN_SCHEDULE, problems=(409,))
 def run_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleRun:
     """Enqueue a schedule's task now, even if the schedule is paused. The scheduled times do not change."""
     backend, caller = _get_backend_and_caller(request, query)
@@ -90,7 +82,7 @@ def run_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) ->
     return schedule_schemas.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
 
 
-@endpoint("GET", "/schedules", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedules})
+@endpoint("GET", "/schedules", tag=_TAG, needs=VIEW_SCHEDULES)
 def list_schedules(
     request: HttpRequest, query: Query[schedule_schemas.ScheduleListQuery]
 ) -> schedule_schemas.Schedules:
@@ -116,7 +108,7 @@ def list_schedules(
     return schedule_schemas.Schedules(schedules=page, next=next_cursor)
 
 
-@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedule})
+@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=VIEW_SCHEDULES)
 def get_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.Schedule:
     """Show a schedule, with its next run times, its last task, and any problems."""
     backend, caller = _get_backend_and_caller(request, query)
@@ -124,14 +116,7 @@ def get_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) ->
         return _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
 
 
-@endpoint(
-    "PUT",
-    "/schedules/{path:name}",
-    tag=_TAG,
-    needs=SET_SCHEDULE,
-    answers={200: schedule_schemas.Schedule},
-    problems=(409,),
-)
+@endpoint("PUT", "/schedules/{path:name}", tag=_TAG, needs=SET_SCHEDULE, problems=(409,))
 def set_schedule(
     request: HttpRequest, name: str, item: schedule_schemas.NewSchedule, query: Query[BackendQuery]
 ) -> schedule_schemas.Schedule:
@@ -157,9 +142,7 @@ def set_schedule(
     return response
 
 
-@endpoint(
-    "DELETE", "/schedules/{path:name}", tag=_TAG, needs=REMOVE_SCHEDULE, answers=_CHANGE_RESPONSES, problems=(409,)
-)
+@endpoint("DELETE", "/schedules/{path:name}", tag=_TAG, needs=REMOVE_SCHEDULE, problems=(409,))
 def remove_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Remove a schedule and its history. Its tasks are kept.
 

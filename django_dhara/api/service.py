@@ -60,22 +60,30 @@ api = Api(
 
 
 def endpoint(
-    method: str, path: str, *, tag: str, needs: Requirement, answers: Mapping[int, Any], problems: tuple[int, ...] = ()
+    method: str,
+    path: str,
+    *,
+    tag: str,
+    needs: Requirement,
+    answers: Mapping[int, Any] | None = None,
+    problems: tuple[int, ...] = (),
 ) -> Callable[[F], F]:
     """Declare an endpoint.
 
     Args:
-        answers: the schemas of successful responses, by status.
+        answers: the schemas of successful responses, by status. Defaults to 200 with the function's return type.
         problems: error statuses in addition to those in `COMMON_ERROR_STATUSES`.
     """
-    response = {**answers, **dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)}
+    errors = dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)
 
     def declare(function: F) -> F:
+        compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of the wrapper
+        successes = answers or {200: compat.signature(function).return_annotation}
         decorated_view: F = api.api_operation(
             [method],
             path,
             auth=needs,
-            response=response,
+            response={**successes, **errors},
             operation_id=function.__name__,
             summary=(function.__doc__ or "").partition("\n")[0].rstrip("."),
             tags=[tag],
@@ -89,7 +97,6 @@ def endpoint(
 
 def _with_input_checks(function: Callable[..., Any]) -> Any:
     """Make an endpoint reject unknown filters, and input that it would ignore although it asks for another change."""
-    compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of `view`
 
     @wraps(function)
     def view(request: HttpRequest, **arguments: Any) -> Any:

@@ -107,7 +107,7 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
     return schemas.Enqueued(**{**dict(existing_task), **hidden_fields}, duplicate=True)
 
 
-@endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Tasks})
+@endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS)
 def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> schemas.Tasks:
     """List tasks.
 
@@ -125,7 +125,7 @@ def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> sch
     return schemas.Tasks(tasks=summaries, next=page.next)
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Task})
+@endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=VIEW_TASKS)
 def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
     caller = get_caller(request)
@@ -159,7 +159,7 @@ def task_not_found(task_id: UUID) -> Problem:
     )
 
 
-@endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
+@endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL)
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
     tally, _ = change_task("cancel", task_id, get_caller(request))
@@ -167,7 +167,7 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     return schemas.Canceled(id=task_id, answer=outcome)
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
+@endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset."""
     tally, warnings = change_task("revive", task_id, get_caller(request))
