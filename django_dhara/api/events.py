@@ -173,8 +173,7 @@ def _serialize_event(row: Any, visible_functions: list[str] | None, subscribers:
         visible_functions: the functions whose tasks the caller may see, or None to show all tasks.
         subscribers: the topic's current subscribers. They may have changed since the event was published.
     """
-    tasks = serializers.parse_json_column(row.tasks_text)
-    tasks = tasks if isinstance(tasks, dict) else {}
+    tasks = serializers.parse_json_object(row.tasks_text) or {}
     payload = None
     if row.payload_text is not None:
         payload = serializers.parse_arguments(

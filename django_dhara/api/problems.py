@@ -106,13 +106,9 @@ def unavailable_error(detail: str) -> Problem:
 
 def error_response(request: HttpRequest, error: Exception) -> HttpResponse:
     """Return the response for a request whose view has raised an exception."""
-    problem = from_exception(error)
-    if problem is None:
-        problem = _report_unexpected_error(request)
-    response = HttpResponse(json.dumps(problem.document()), status=KINDS[problem.kind].status, content_type=MEDIA_TYPE)
-    for name, value in problem.headers.items():
-        response[name] = value
-    return response
+    problem = from_exception(error) or _report_unexpected_error(request)
+    status = KINDS[problem.kind].status
+    return HttpResponse(json.dumps(problem.document()), status=status, content_type=MEDIA_TYPE, headers=problem.headers)
 
 
 def from_exception(error: BaseException) -> Problem | None:
@@ -160,10 +156,9 @@ def _log_throttled(reason: str) -> None:
 def _report_unexpected_error(request: HttpRequest) -> Problem:
     """Log the error and send `got_request_exception`, as Django does. Return a `Problem` that reveals no details."""
     got_request_exception.send(sender=None, request=request)
-    problem = Problem("internal", "The error was logged.")
     response = HttpResponse(status=KINDS["internal"].status)
     log_response("Internal Server Error: %s", request.path, response=response, request=request, exception=True)  # type: ignore[arg-type]
-    return problem
+    return Problem("internal", "The error was logged.")
 
 
 def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:

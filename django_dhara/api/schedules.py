@@ -71,7 +71,7 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[BackendQuery])
 @endpoint("POST", "/schedules/{path:name}/run", tag=_TAG, needs=RUN_SCHEDULE, problems=(409,))
 def run_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleRun:
     """Enqueue a schedule's task now, even if the schedule is paused. The scheduled times do not change."""
-    backend, caller = _get_backend_and_caller(request, query)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     with _lock_schedule(name, backend, caller) as row:
         task_id: Any = operations.run_now(name, backend=backend.alias)
         task = registry.known(row.function)  # `run_now` has already imported the function
@@ -111,7 +111,7 @@ def list_schedules(
 @endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=VIEW_SCHEDULES)
 def get_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.Schedule:
     """Show a schedule, with its next run times, its last task, and any problems."""
-    backend, caller = _get_backend_and_caller(request, query)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     with scope.time_limited_transaction(backend.settings.database):
         return _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
 
@@ -152,10 +152,6 @@ def remove_schedule(request: HttpRequest, name: str, query: Query[BackendQuery])
 
 
 # --------------------------------------------------------------------------------------------------- finding a schedule
-
-
-def _get_backend_and_caller(request: HttpRequest, query: BackendQuery) -> tuple[DharaBackend, Caller]:
-    return scope.backend(query.backend), get_caller(request)
 
 
 def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
@@ -206,7 +202,7 @@ def _schedule_not_found(name: str) -> Problem:
 def _change_schedule(
     request: HttpRequest, name: str, query: BackendQuery, verb: str
 ) -> schedule_schemas.ScheduleChanged:
-    backend, caller = _get_backend_and_caller(request, query)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     with _lock_schedule(name, backend, caller) as row:
         if verb == "remove" and row.source == models.Schedule.Source.CODE:
             _check_not_declared(row)
@@ -327,17 +323,12 @@ def _summary_fields(row: Any) -> dict[str, Any]:
     }
 
 
-def _parse_options(row: Any) -> dict[str, Any]:
-    options = serializers.parse_json_column(row.options_text)
-    return options if isinstance(options, dict) else {}
-
-
 def _serialize_schedule(row: Any, backend: DharaBackend, caller: Caller) -> schedule_schemas.Schedule:
     return schedule_schemas.Schedule(
         **_summary_fields(row),
         payload=serializers.redacted_payload(row.function, row.payload_text),
         typed=row.ended == NEEDS_NEWER_WORKER,
-        priority=_parse_options(row).get("priority"),
+        priority=(serializers.parse_json_object(row.options_text) or {}).get("priority"),
         overlap="allow" if row.may_overlap else "skip",
         missed=row.makes_up,
         jitter=row.jitter_seconds,

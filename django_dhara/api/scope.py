@@ -11,16 +11,16 @@ from django_dhara.api import decision
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.payload import plain
 from django_dhara.tasks import registry, shards
+from django_dhara.tasks.backends import dhara_backends
 
 
 def backends() -> list[DharaBackend]:
     """Return the Dhara backends, in the order of the TASKS setting."""
-    return [backend for backend in task_backends.all() if isinstance(backend, DharaBackend)]
+    return list(dhara_backends())
 
 
 def backend(alias: str | None) -> DharaBackend:

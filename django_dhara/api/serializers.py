@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Mapping
 from typing import Any
 
 from django.db.models import TextField
@@ -101,7 +100,6 @@ def fetch_task_row(alias: str, id_: Any) -> Any:
 
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
-    metadata = _mapping_or_none(parse_json_column(row.metadata_text))
     options = parse_json_column(row.options_text)
     task_retention = rare_options.retention({OPTIONS_KEY: options})
     return schemas.Task(
@@ -114,7 +112,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
             row.result_text and logs.display_result(row.function, row.result_text, may_see_logs=may_see_logs(caller))
         ),
         progress=parse_json_column(row.progress_text),
-        metadata=metadata,
+        metadata=parse_json_object(row.metadata_text),
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
@@ -178,7 +176,7 @@ def redacted_payload(function: str, text: str) -> Any:
 
 def parse_arguments(found: redaction.DisplayedArguments) -> Any:
     """Parse redacted arguments. Returns None if they must not be shown or cannot be read."""
-    return None if found.is_hidden else _mapping_or_none(parse_json_column(found.text))
+    return None if found.is_hidden else parse_json_object(found.text)
 
 
 def parse_json_column(text: str | None) -> Any:
@@ -192,8 +190,10 @@ def parse_json_column(text: str | None) -> Any:
     return value
 
 
-def _mapping_or_none(value: Any) -> Any:
-    return value if isinstance(value, Mapping) else None
+def parse_json_object(text: str | None) -> dict[str, Any] | None:
+    """Like `parse_json_column`, but also returns None if the value is not a JSON object."""
+    value = parse_json_column(text)
+    return value if isinstance(value, dict) else None
 
 
 def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:

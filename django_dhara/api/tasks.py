@@ -65,7 +65,7 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
     The response is 200 if all of their idempotency keys already existed. Errors identify the offending task.
     """
     caller = get_caller(request)
-    results = list(enqueue.enqueue_all(bulk.tasks, caller))
+    results = enqueue.enqueue_all(bulk.tasks, caller)
     all_duplicates = all(result.duplicate for result in results)
     body = schemas.EnqueuedTasks(tasks=_serialize_results(results, caller))
     return Status(200 if all_duplicates else 201, body)

@@ -95,8 +95,6 @@ def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> 
 
     In `schedules/nightly/run`, for example, "run" may be an action or part of the schedule's name. The two views accept
     different HTTP methods, so the request's method determines which one is called.
-
-    The HTTP method determines which view handles the request, since the two views have no method in common.
     """
 
     def view(request: HttpRequest, name: str) -> HttpResponse:
