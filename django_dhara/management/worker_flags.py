@@ -7,17 +7,31 @@ from django.core.management.base import CommandParser
 from django_dhara.formatters import FORMATTERS
 from django_dhara.management import console, flags
 
-#: The options of a backend that a flag can override.
-OPTIONS = (
-    "concurrency", "processes", "max_tasks_per_child", "async_concurrency", "poll_seconds", "drain_seconds",
-    "max_child_memory_mb", "max_memory_mb",
-)  # fmt: skip
+#: The flag and the help text for each option of a backend that a flag can override.
+_OPTION_FLAGS = {
+    "concurrency": ("--concurrency", "Number of threads for synchronous functions."),
+    "processes": ("--processes", "Number of child processes to use instead of threads, or auto to use all cores."),
+    "max_tasks_per_child": ("--max-tasks-per-child", "Replace a child process after this many tasks (0 means never)."),
+    "max_child_memory_mb": (
+        "--max-child-memory-mb",
+        "Replace a child process that uses more memory than this after a task (0 means never).",
+    ),
+    "max_memory_mb": (
+        "--max-memory-mb",
+        "Drain and exit when the worker and its children use more memory than this (0 means never).",
+    ),
+    "async_concurrency": ("--async-concurrency", "Number of `async def` functions that can run at once."),
+    "poll_seconds": ("--poll-interval", "Interval between polls of an empty queue."),
+    "drain_seconds": ("--drain-timeout", "How long running functions get to finish after a stop signal."),
+}
+OPTIONS = tuple(_OPTION_FLAGS)
 
 
 def add_flags(parser: CommandParser) -> None:
     flags.use_one_line_errors(parser)
     _add_selection(parser)
-    _add_backend_options(parser)
+    for option, (flag, help_text) in _OPTION_FLAGS.items():
+        flags.add_option(parser, flag, option, help_text)
     flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
     flags.add(
         parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
@@ -62,42 +76,6 @@ def _add_selection(parser: CommandParser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."
-    )
-
-
-def _add_backend_options(parser: CommandParser) -> None:
-    """Add the flags that override the backend's OPTIONS."""
-    flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
-    flags.add_option(
-        parser,
-        "--processes",
-        "processes",
-        "Number of child processes to use instead of threads, or auto to use all cores.",
-    )
-    flags.add_option(
-        parser,
-        "--max-tasks-per-child",
-        "max_tasks_per_child",
-        "Replace a child process after this many tasks (0 means never).",
-    )
-    flags.add_option(
-        parser,
-        "--max-child-memory-mb",
-        "max_child_memory_mb",
-        "Replace a child process that uses more memory than this after a task (0 means never).",
-    )
-    flags.add_option(
-        parser,
-        "--max-memory-mb",
-        "max_memory_mb",
-        "Drain and exit when the worker and its children use more memory than this (0 means never).",
-    )
-    flags.add_option(
-        parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
-    )
-    flags.add_option(parser, "--poll-interval", "poll_seconds", "Interval between polls of an empty queue.")
-    flags.add_option(
-        parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
     )
 
 
