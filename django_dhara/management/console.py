@@ -182,8 +182,7 @@ def _terminal_handlers() -> Iterator[logging.Handler]:
     """Yield all handlers that print to the terminal, including `logging.lastResort`."""
     names = list(logging.root.manager.loggerDict)
     loggers = [logging.root, *(logging.getLogger(name) for name in names)]
-    for handler in {id(handler): handler for logger in loggers for handler in logger.handlers}.values():
-        if _is_terminal(handler):
-            yield handler
+    for logger in loggers:
+        yield from filter(_is_terminal, logger.handlers)
     if logging.lastResort is not None:
         yield logging.lastResort

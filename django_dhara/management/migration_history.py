@@ -7,6 +7,7 @@ digest of each migration file, computed when `dhara_migrate` applied the migrati
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from functools import cache
 from importlib.abc import InspectLoader
 from importlib.util import find_spec
 from typing import Any, NamedTuple
@@ -67,7 +68,7 @@ class History:
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
         stored_rows = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
         self._stored = {MigrationName(row.app, row.name): row for row in stored_rows}
-        self._digests: dict[MigrationName, str] = {}
+        self._get_digest = cache(_read_digest)
 
     @property
     def changed(self) -> list[MigrationName]:
@@ -79,11 +80,6 @@ class History:
         return (
             bool(current_digest) and migration_digest.is_comparable(stored_digest) and stored_digest != current_digest
         )
-
-    def _get_digest(self, name: MigrationName) -> str:
-        if name not in self._digests:
-            self._digests[name] = _read_digest(name)
-        return self._digests[name]
 
     @property
     def missing(self) -> list[MigrationName]:

@@ -193,19 +193,10 @@ def _limit_table(overview: Overview) -> list[str]:
     for limit in sorted(_all_limits(overview), key=lambda state: -state.whole.waiting.number):
         overall_usage, waiting = limit.whole, limit.whole.waiting
         if overall_usage.running or waiting.number or overall_usage.status != "open":
-            counts = [
-                format_number(overall_usage.running),
-                waiting.shown,
-                _format_age(overview, waiting.since) if waiting.since else "",
-            ]
-            rows.append(
-                [
-                    truncate_name(limit.name),
-                    status_labels[overall_usage.status].lower(),
-                    _format_limit_value(limit),
-                    *counts,
-                ]
-            )
+            status = status_labels[overall_usage.status].lower()
+            oldest_age = _format_age(overview, waiting.since) if waiting.since else ""
+            counts = [format_number(overall_usage.running), waiting.shown]
+            rows.append([truncate_name(limit.name), status, _format_limit_value(limit), *counts, oldest_age])
     return _format_table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
 
 

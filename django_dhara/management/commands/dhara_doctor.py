@@ -13,9 +13,9 @@ from django.core.management.color import no_style
 
 from django_dhara import doctor
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import task_backends
 from django_dhara.doctor import Finding, Severity
 from django_dhara.management import flags
+from django_dhara.tasks.backends import dhara_backends
 
 
 class Command(flags.Command):
@@ -93,11 +93,7 @@ def _select_backends(alias: str, database: str) -> list[DharaBackend]:
     Raises:
         CommandError: no backend matches.
     """
-    if alias:
-        backends = flags.get_backends(alias)
-    else:
-        dhara_aliases = [name for name in task_backends if isinstance(task_backends[name], DharaBackend)]
-        backends = [flags.get_backend(name) for name in dhara_aliases]
+    backends = flags.get_backends(alias) if alias else [flags.get_backend(each.alias) for each in dhara_backends()]
     backends = [backend for backend in backends if database in ("", backend.settings.database)]
     if not backends:
         location = f" in DATABASES[{database!r}]" if database else ""
@@ -107,11 +103,8 @@ def _select_backends(alias: str, database: str) -> list[DharaBackend]:
 
 def _exit_code(findings: list[Finding], fail_on: str) -> int:
     max_severity = max((finding.severity for finding in findings), default=Severity.INFO)
-    return (
-        0
-        if max_severity == Severity.INFO or (max_severity == Severity.WARNING and fail_on == "error")
-        else int(max_severity)
-    )
+    threshold = Severity.ERROR if fail_on == "error" else Severity.WARNING
+    return int(max_severity) if max_severity >= threshold else 0
 
 
 def _count_by_severity(findings: list[Finding]) -> dict[str, int]:

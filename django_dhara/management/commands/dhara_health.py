@@ -4,12 +4,12 @@ import json
 import os
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Session
 from django_dhara.database.sql import Execute
 from django_dhara.health import checks as health
@@ -58,31 +58,23 @@ class Command(flags.Command):
 
     def _examine(self, options: dict[str, Any]) -> list[CheckResult]:
         if options["heartbeat_file"]:
-            return [
-                _check_heartbeat_file(
-                    Path(options["heartbeat_file"]), 30.0 if options["max_age"] is None else options["max_age"]
-                )
-            ]
-        backends: list[DharaBackend] = (
-            flags.get_backends(options["backend"]) if options["backend"] else health.get_valid_backends()
-        )
+            max_age = 30.0 if options["max_age"] is None else options["max_age"]
+            return [_check_heartbeat_file(Path(options["heartbeat_file"]), max_age)]
+        backends = flags.get_backends(options["backend"]) if options["backend"] else health.get_valid_backends()
         needs_worker = options["worker"] is not None or options["queue"] or options["max_age"] is not None
         worker_filter = (
             WorkerFilter(options["worker"] or "", options["queue"] or "", options["max_age"]) if needs_worker else None
         )
-        sessions: list[Session] = []
+        sessions = ExitStack()
 
         def connect(alias: str) -> Execute:
             session = Session(alias, f"dhara health {os.getpid()}", deadline_seconds=max(options["timeout"], 0.1))
-            sessions.append(session)
+            sessions.callback(session.close)
             session.open()
             return session.execute
 
-        try:
+        with sessions:
             return health.run_health_checks(connect, backends, worker_filter)
-        finally:
-            for session in sessions:
-                session.close()
 
 
 def _check_heartbeat_file(path: Path, max_age: float) -> CheckResult:

@@ -80,10 +80,7 @@ class Command(flags.Command):
         if options["check"]:
             self._check(connection, options)
         elif options["plan"]:
-            history = History(connection)
-            _raise_if_problems(
-                history.find_problems(self._allowed_differences(connection, history, options)), _RESTORE_HINT
-            )
+            _raise_if_problems(self._find_problems(connection, History(connection), options), _RESTORE_HINT)
             _migrate(options)
         else:
             with hold_lock(connection, options["wait"], self._print) as lock:
@@ -91,7 +88,7 @@ class Command(flags.Command):
 
     def _check(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         history = History(connection)
-        problems = history.find_problems(self._allowed_differences(connection, history, options))
+        problems = self._find_problems(connection, history, options)
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
         pending_migrations = [] if history.missing else unapplied_migrations(connection, options["app_label"])
         _raise_if_problems([f"{name} is not applied" for name in pending_migrations] + problems)
@@ -100,9 +97,7 @@ class Command(flags.Command):
     def _run(self, connection: BaseDatabaseWrapper, lock: Lock, options: dict[str, Any]) -> None:
         history = History(connection)
         self._check_accepted(history, options["accept"])
-        _raise_if_problems(
-            history.find_problems(self._allowed_differences(connection, history, options)), _RESTORE_HINT
-        )
+        _raise_if_problems(self._find_problems(connection, history, options), _RESTORE_HINT)
         history.save_digests(options["accept"])
         try:
             _migrate(options, lock)
@@ -119,15 +114,13 @@ class Command(flags.Command):
         if not history.has_table:
             self.stderr.write(_NO_TABLE_WARNING.format(alias=connection.alias))
 
-    def _allowed_differences(
-        self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]
-    ) -> list[MigrationName]:
-        """Return the migrations that may differ from their files because of --accept or --allow-newer."""
+    def _find_problems(self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]) -> list[str]:
+        """Describe the migrations that differ from their files, unless --accept or --allow-newer permits that."""
         newer_migrations = history.newer if options["allow_newer"] else []
         if newer_migrations and not unapplied_migrations(connection):
             self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer_migrations))}.")
-            return [*options["accept"], *newer_migrations]
-        return list(options["accept"])
+            return history.find_problems([*options["accept"], *newer_migrations])
+        return history.find_problems(options["accept"])
 
     def _check_accepted(self, history: History, accepted: list[MigrationName]) -> None:
         for name in accepted:
@@ -170,9 +163,7 @@ def _migrate(options: dict[str, Any], lock: Lock | None = None) -> None:
     )  # fmt: skip
     labels = [options[name] for name in ("app_label", "migration_name") if options[name]]
     # `stdout` and `stderr` are among the options only if they were passed to `call_command()`.
-    migrate_options = {name: options[name] for name in forwarded_options} | {
-        name: options.get(name) for name in ("stdout", "stderr")
-    }
+    migrate_options = {name: options.get(name) for name in (*forwarded_options, "stdout", "stderr")}
     call_command(migrate, *labels, skip_checks=False, **migrate_options)
 
 
