@@ -87,11 +87,9 @@ def _check_is_needed(row: Any) -> None:
     if row.task == "celery.backend_cleanup":
         raise RowNotNeeded("Workers prune results automatically.")
     if row.name in running_entries():
-        raise (
-            RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
-            if row.enabled
-            else RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
-        )
+        if row.enabled:
+            raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
+        raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
         raise RowNotNeeded("It has no runs left.")
     if row.solar_id:
@@ -123,10 +121,8 @@ def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str,
     if task is None:
         queue = options.get("queue")
         return replace(translation, task=translation.task.using(queue_name="default" if queue == "celery" else queue))
-    encoded_arguments, expires = (
-        _arguments.encode(task, args, kwargs),
-        options.get("expire_seconds") or options.get("expires"),
-    )
+    encoded_arguments = _arguments.encode(task, args, kwargs)
+    expires = options.get("expire_seconds") or options.get("expires")
     metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded_arguments), lifetime=expires)
     configured_task = translation.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
     return Translation(configured_task, *encoded_arguments, translation.notes)

@@ -28,7 +28,7 @@ from django_dhara.management.importers.translation import RowNotMovable, RowNotN
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import Definition, build_definition, define
 from django_dhara.schedules.options import get_time_zone
-from django_dhara.tasks import Call, Task
+from django_dhara.tasks import Task
 from django_dhara.tasks.backends import wake_at_commit
 from django_dhara.tasks.routing import route
 from django_dhara.tasks.rows import new_task
@@ -85,11 +85,9 @@ class Importer:
         label = f"{row.id} ({row.name})" if getattr(row, "name", None) else row.id
         try:
             translation = self._for_own_backend(table.translate(row))
-            return (
-                self._prepare_schedule(row, translation, translation.repeat)
-                if translation.repeat
-                else self._prepare_task(table, row, translation)
-            )
+            if translation.repeat:
+                return self._prepare_schedule(row, translation, translation.repeat)
+            return self._prepare_task(table, row, translation)
         except RowNotNeeded as error:
             self.report.add("needless", label, str(error))
         except (RowNotMovable, DharaError, InvalidTask) as error:
@@ -103,8 +101,7 @@ class Importer:
 
     def _for_own_backend(self, translation: Translation) -> Translation:
         """Check that the row belongs in this backend. A sharded function belongs here unless its router disagrees."""
-        call = Call(translation.task, tuple(translation.args), translation.kwargs)
-        task: Any = route([call], shard=self.backend.alias)[0].task
+        task: Any = route([translation.call], shard=self.backend.alias)[0].task
         if task.backend != self.backend.alias:
             raise RowNotMovable(
                 f"{task.module_path} belongs to another backend. Import it with --backend {task.backend}."
@@ -114,9 +111,7 @@ class Importer:
     def _prepare_task(self, table: Table, row: Any, translation: Translation) -> NewTask:
         origin = {ORIGIN_KEY: {"table": table.name, "id": str(row.id)}}
         task = replace(translation.task, metadata={**(translation.task.metadata or {}), **origin}, unique=None)
-        task_row = enqueue_rows.build_row(
-            self.backend, Call(task, tuple(translation.args), translation.kwargs), has_caller=False
-        )
+        task_row = enqueue_rows.build_row(self.backend, replace(translation, task=task).call, has_caller=False)
         is_deferred = task.run_after is not None and to_utc(task.run_after) > to_utc(timezone.now())
         notes = [*translation.notes, *[NOT_MERGED] * (translation.task.unique is not None)]
         self.report.add("task", row.id, _describe_task(task) + (", deferred" if is_deferred else ""), notes)
@@ -125,11 +120,8 @@ class Importer:
     def _prepare_schedule(
         self, row: Any, translation: Translation, spec: ScheduleSpec
     ) -> tuple[Definition, ScheduleSpec]:
-        call, max_bytes = (
-            Call(translation.task, tuple(translation.args), translation.kwargs),
-            self.backend.settings.max_payload_bytes,
-        )
-        definition = build_definition(spec.name, self.owner, spec.when, call, max_bytes=max_bytes)
+        max_bytes = self.backend.settings.max_payload_bytes
+        definition = build_definition(spec.name, self.owner, spec.when, translation.call, max_bytes=max_bytes)
         if self._schedules_named(spec.name).exists():
             raise RowNotMovable("Dhara already has a schedule with this name. If they differ, rename one of them.")
         self.report.add(

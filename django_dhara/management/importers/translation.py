@@ -11,7 +11,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.errors import UnknownFunction
 from django_dhara.schedules.options import Recurrence
-from django_dhara.tasks import Task, registry
+from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.shards import any_backend_of, expand
 
 
@@ -52,6 +52,10 @@ class Translation:
             raise RowNotMovable(
                 f"The arguments of {self.task.module_path} are {kinds}: they must be a list and a dict."
             )
+
+    @property
+    def call(self) -> Call:
+        return Call(self.task, tuple(self.args), self.kwargs)
 
 
 def find_task(name: str) -> Task:
