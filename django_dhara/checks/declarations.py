@@ -12,7 +12,7 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning
 
 from django_dhara import conf
-from django_dhara.backend import DharaBackend, QueueBackend
+from django_dhara.backend import QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
 from django_dhara.commands import definition as commands
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
@@ -26,6 +26,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.backends import dhara_backends
 from django_dhara.tasks.parameters import parameters_of
 from django_dhara.tasks.shards import can_store, expand
 
@@ -81,11 +82,9 @@ def _scheduled_tasks() -> list[Task]:
 
 def _database_alias(alias: str) -> str | None:
     """Return the alias of the database that stores a backend's tasks, or None for a non-Dhara backend."""
-    backend = next((candidate for candidate in task_backends.all() if candidate.alias == alias), None)
+    backend = next((candidate for candidate in dhara_backends() if candidate.alias == alias), None)
     # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
-    return (
-        conf.read_with_fallbacks(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
-    )
+    return conf.read_with_fallbacks(backend.alias, backend.options).database if backend else None
 
 
 def _check_schedules(task: Task) -> Iterator[CheckMessage]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from importlib import import_module
 from importlib.util import find_spec
@@ -69,9 +69,7 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
     yield from _check_queues(backend)
     yield from _check_hooks(backend)
     for problem in conf.find_problems(backend.alias, backend.options):
-        yield Error(
-            f"{problem.where} {problem.message}", hint=_option_hint(problem), id=_PROBLEM_IDS[problem.kind], obj=None
-        )
+        yield Error(f"{problem.where} {problem.message}", hint=_option_hint(problem), id=_PROBLEM_IDS[problem.kind])
     if apps.is_installed("django_dhara"):
         yield from _check_database(backend, conf.read_with_fallbacks(backend.alias, backend.options).database)
     else:
@@ -92,6 +90,8 @@ def _check_backend_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
 
 
 def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
+    from django_dhara.tasks.options import check_queue
+
     setting_path = f"TASKS[{backend.alias!r}]['QUEUES']"
     queues = backend.params.get("QUEUES", [])
     hint = "Use a list of names such as ['default', 'email'], or [] to allow any name."
@@ -100,9 +100,10 @@ def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
         yield Error(message, hint=hint, id="dhara.E006")
         return
     for name in queues:
-        reason = _queue_name_error(name)
-        if reason:
-            yield Error(f"{setting_path}: {reason}.", hint=hint, id="dhara.E006")
+        try:
+            check_queue(name, "a queue name")
+        except ValueError as error:
+            yield Error(f"{setting_path}: {error}.", hint=hint, id="dhara.E006")
 
 
 def _check_hooks(backend: DharaBackend) -> Iterator[CheckMessage]:
@@ -111,16 +112,6 @@ def _check_hooks(backend: DharaBackend) -> Iterator[CheckMessage]:
             hooks.load(path)
         except ImproperlyConfigured as error:
             yield Error(f"TASKS[{backend.alias!r}]: {error}", hint="See docs/hooks.md.", id="dhara.E004")
-
-
-def _queue_name_error(name: object) -> str:
-    from django_dhara.tasks.options import check_queue
-
-    try:
-        check_queue(name, "a queue name")
-    except ValueError as error:
-        return str(error)
-    return ""
 
 
 def _option_hint(problem: conf.Problem) -> str:
@@ -219,7 +210,7 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
             hint='TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}',
             id="dhara.W001",
         )
-    if backends := list(_dhara_backends()):
+    if backends := _dhara_backends():
         yield from _check_environment()
         yield from _check_time_zone()
         for database, all_options in _queue_databases(backends).items():
@@ -323,12 +314,11 @@ def check_databases(
     app_configs: object = None, databases: Collection[str] | None = None, **kwargs: object
 ) -> Iterator[CheckMessage]:
     """Check each database server that holds a queue, and the tasks that wait there."""
-    backends = list(_dhara_backends()) if _has_tasks_api() else []
+    backends = _dhara_backends() if _has_tasks_api() else []
     for database in _queue_databases(backends):
         if database in (databases or ()):
             server = _fetch_server_settings(database)
-            for check in _SERVER_CHECKS:
-                yield from check(database, server)
+            yield from _check_server(database, server)
             if server.isolation in ("repeatable read", "serializable"):
                 setting_name = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
@@ -369,34 +359,25 @@ def _fetch_server_settings(database: str) -> ServerSettings:
         return ServerSettings(*cursor.fetchone())
 
 
-def _check_version(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
+def _check_server(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.version < MIN_POSTGRESQL:
         yield Error(
             f"DATABASES[{database!r}] is PostgreSQL {server.version}.",
             hint=f"django_dhara needs PostgreSQL {MIN_POSTGRESQL} or later.",
             id="dhara.E010",
         )
-
-
-def _check_standby(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.recovering:
         yield Error(
             f"DATABASES[{database!r}] is a standby, which is read-only.",
             hint="Point it to the primary; with several hosts, set OPTIONS['target_session_attrs'] to 'read-write'.",
             id="dhara.E011",
         )
-
-
-def _check_unlogged_table(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.logged is False:
         yield Warning(
             f"The table dhara_task in DATABASES[{database!r}] is UNLOGGED: PostgreSQL empties it after a crash.",
             hint="ALTER TABLE dhara_task SET LOGGED;",
             id="dhara.W010",
         )
-
-
-def _check_autovacuum(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if not (server.autovacuum and server.table_autovacuum):
         yield Warning(
             f"autovacuum is off for dhara_task in DATABASES[{database!r}]: every claim also has to read all finished "
@@ -404,24 +385,12 @@ def _check_autovacuum(database: str, server: ServerSettings) -> Iterator[CheckMe
             hint="Turn autovacuum on, for the server and for this table.",
             id="dhara.W011",
         )
-
-
-def _check_durability(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.not_durable:
         yield Warning(
             f"The server of DATABASES[{database!r}] may lose committed tasks in a crash: {server.not_durable} is off.",
             hint="Turn it on if you cannot afford to lose tasks.",
             id="dhara.W012",
         )
-
-
-_SERVER_CHECKS: tuple[Callable[[str, ServerSettings], Iterator[CheckMessage]], ...] = (
-    _check_version,
-    _check_standby,
-    _check_unlogged_table,
-    _check_autovacuum,
-    _check_durability,
-)
 
 
 def _has_tasks_api() -> bool:
@@ -436,11 +405,10 @@ def belongs_to_backport(backend: object) -> bool:
     return any(candidate is backend for candidate in backport.task_backends.all(initialized_only=True))
 
 
-def _dhara_backends() -> Iterator[DharaBackend]:
-    from django_dhara.backend import DharaBackend
-    from django_dhara.compat import task_backends
+def _dhara_backends() -> list[DharaBackend]:
+    from django_dhara.tasks.backends import dhara_backends
 
-    return (backend for backend in task_backends.all() if isinstance(backend, DharaBackend))
+    return list(dhara_backends())
 
 
 def _queue_databases(backends: Iterable[DharaBackend]) -> dict[str, list[conf.Options]]:

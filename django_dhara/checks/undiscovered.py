@@ -50,11 +50,9 @@ def check_undiscovered() -> Iterator[CheckMessage]:
 def _first_declaration(path: Path) -> tuple[int, str] | None:
     """Return the line number and a description of the file's first declaration that workers need to import."""
     source = sources.read(path)
-    nodes = (
-        list(_import_time_nodes(sources.parse(source)))
-        if _TASK_PACKAGE_RE.search(source) and _DECLARATION_RE.search(source)
-        else []
-    )
+    if not (_TASK_PACKAGE_RE.search(source) and _DECLARATION_RE.search(source)):
+        return None
+    nodes = list(_import_time_nodes(sources.parse(source)))
     imported_names = sources.imported_names(nodes)
     for node in nodes:
         if isinstance(node, ast.Call) and (kind := _describe_declaration(node, imported_names)):

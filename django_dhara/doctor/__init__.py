@@ -82,16 +82,16 @@ def examine(backends: Iterable[DharaBackend], limits: Limits | None = None) -> l
         by_database.setdefault(backend.settings.database, []).append(backend)
     findings: list[Finding] = []
     for database, database_backends in by_database.items():
-        findings += _examine_database(DatabaseContext(database, database_backends, limits or Limits()))
+        db = DatabaseContext(database, database_backends, limits or Limits())
+        findings += [dataclasses.replace(finding, database=database) for finding in _examine_database(db)]
     return sorted(findings, key=lambda finding: (-finding.severity, finding.id))
 
 
 def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
     try:
-        yield from (dataclasses.replace(finding, database=db.database) for finding in _run_all_checks(db))
+        yield from _run_all_checks(db)
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
-        unreachable_finding = UNREACHABLE.finding(" ".join(str(error).split()), database=db.database)
-        yield dataclasses.replace(unreachable_finding, database=db.database)
+        yield UNREACHABLE.finding(" ".join(str(error).split()), database=db.database)
     finally:
         db.session.close()
 
