@@ -218,11 +218,11 @@ def find_problems(
             values[name] = parse(name, raw)
         except ValueError as error:
             yield Problem("value", name, where, f"{error}, not {short_repr(raw)}.")
-    yield from _find_conflicts(alias, {**_defaults(), **values})
+    yield from _find_conflicts(alias, Options(**values))
 
 
-def _find_conflicts(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
-    base, cap = values["backoff_base_seconds"], values["backoff_cap_seconds"]
+def _find_conflicts(alias: str, options: Options) -> Iterator[Problem]:
+    base, cap = options.backoff_base_seconds, options.backoff_cap_seconds
     if base > cap:
         where = f"TASKS[{alias!r}]['OPTIONS']['BACKOFF_BASE_SECONDS']"
         message = f"is {base:g}, but must not be larger than BACKOFF_CAP_SECONDS, which is {cap:g}."
@@ -234,15 +234,11 @@ def read_with_fallbacks(alias: str, given: object, environ: Mapping[str, str] | 
 
     `given` is the backend's OPTIONS dict.
     """
-    values = _defaults()
+    values: dict[str, Any] = {}
     for name, _, raw in _iter_raw_values(alias, given if isinstance(given, Mapping) else {}, environ, {}):
         with suppress(ValueError):
             values[name] = parse(name, raw)
     return Options(**values)
-
-
-def _defaults() -> dict[str, Any]:
-    return {name: option.default for name, option in OPTIONS.items()}
 
 
 def _iter_raw_values(
@@ -347,12 +343,10 @@ def _parse_dotted_paths(raw: Any) -> tuple[str, ...]:
 
 
 def _parse_int(raw: Any) -> int:
-    if isinstance(raw, bool) or not isinstance(raw, (int, str)):
-        raise ValueError("must be a whole number")
-    try:
-        return int(raw)
-    except ValueError:
-        raise ValueError("must be a whole number") from None
+    if isinstance(raw, (int, str)) and not isinstance(raw, bool):
+        with suppress(ValueError):
+            return int(raw)
+    raise ValueError("must be a whole number")
 
 
 def _parse_seconds(raw: Any) -> float:

@@ -126,7 +126,7 @@ def read() -> ProjectSettings:
     """
     for problem in find_problems():
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
-    return ProjectSettings(**{key.lower(): _parse_value(key.lower(), raw) for key, raw in _raw_settings().items()})
+    return read_with_fallbacks()
 
 
 def find_problems() -> Iterator[Problem]:
@@ -149,8 +149,11 @@ def find_problems() -> Iterator[Problem]:
 
 def read_with_fallbacks() -> ProjectSettings:
     """Read the settings, replacing invalid values with defaults, so that views and logging never fail on them."""
+    dhara_setting = getattr(settings, "DHARA", {})
+    if not isinstance(dhara_setting, Mapping):
+        return ProjectSettings()
     values: dict[str, Any] = {}
-    for key, raw in _raw_settings().items():
+    for key, raw in dhara_setting.items():
         if name := _setting_name(key):
             with suppress(ValueError):
                 values[name] = _parse_value(name, raw)
@@ -178,8 +181,3 @@ def _parse_value(name: str, raw: Any) -> Any:
 def _setting_name(key: object) -> str | None:
     """Return the field name for a key of `DHARA`, or None if there is no such setting."""
     return key.lower() if isinstance(key, str) and key == key.upper() and key.lower() in KEYS else None
-
-
-def _raw_settings() -> Mapping[Any, Any]:
-    dhara_setting = getattr(settings, "DHARA", {})
-    return dhara_setting if isinstance(dhara_setting, Mapping) else {}
