@@ -8,7 +8,8 @@ miss the first increase.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, TypeVar
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -146,26 +147,13 @@ def _run_metrics(
             {labels: counts.counts.get(count_name, 0) for labels, counts in padded_totals.items()},
         )
     text = "Time from when a task was due until it was claimed."
-    yield _duration_histogram(
-        "dhara_task_wait_seconds", text, totals, lambda counts: (counts.wait_histogram, counts.wait_seconds)
-    )
-    text = "Duration of runs."
-    yield _duration_histogram(
-        "dhara_task_run_seconds", text, totals, lambda counts: (counts.run_histogram, counts.run_seconds)
-    )
-
-
-def _duration_histogram(
-    name: str,
-    text: str,
-    totals: Mapping[tuple[str, str, str], stats.Counts],
-    get_histogram: Callable[[stats.Counts], tuple[Mapping[int, int], float]],
-) -> Metric:
-    family = HistogramMetricFamily(name, text, labels=_FUNCTION_LABELS)
+    waits = HistogramMetricFamily("dhara_task_wait_seconds", text, labels=_FUNCTION_LABELS)
+    runs = HistogramMetricFamily("dhara_task_run_seconds", "Duration of runs.", labels=_FUNCTION_LABELS)
     for labels, counts in totals.items():
-        histogram, seconds = get_histogram(counts)
-        family.add_metric(labels, buckets=_cumulative_buckets(histogram), sum_value=seconds)
-    return family
+        waits.add_metric(labels, _cumulative_buckets(counts.wait_histogram), counts.wait_seconds)
+        runs.add_metric(labels, _cumulative_buckets(counts.run_histogram), counts.run_seconds)
+    yield waits
+    yield runs
 
 
 def _cumulative_buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]:
@@ -208,13 +196,8 @@ def with_zeros(counted: Mapping[_Key, _Value], keys: Iterable[_Key], zero: _Valu
 def histogram_to_metric(name: str, text: str, histogram: counters.Histogram) -> Metric:
     """Convert a histogram from `telemetry.counters` to a Prometheus metric."""
     bounds, counts, total = histogram.sum()
-    cumulative, buckets = 0, []
-    for bound, count in zip((*bounds, float("inf")), counts, strict=True):
-        cumulative += count
-        buckets.append((_format_bound(bound), float(cumulative)))
-    family = HistogramMetricFamily(name, text)
-    family.add_metric([], buckets=buckets, sum_value=total)
-    return family
+    buckets = zip(map(_format_bound, (*bounds, float("inf"))), accumulate(map(float, counts)), strict=True)
+    return HistogramMetricFamily(name, text, buckets=list(buckets), sum_value=total)
 
 
 def gauge(name: str, text: str, labels: Sequence[str], values: Mapping[Any, float]) -> Metric:

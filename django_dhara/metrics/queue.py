@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from time import monotonic
-from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, ProgrammingError, connections
@@ -175,7 +174,7 @@ class Scrape:
 
     def _collect_tables(self, alias: str) -> None:
         with sql.time_limit(alias, STATEMENT_SECONDS):
-            rows: Any = sql.on(alias)(_TABLE_METRICS_SQL, {})
+            rows = sql.on(alias)(_TABLE_METRICS_SQL, {})
         for name, label, value in rows:
             self._values[name][(alias, label) if label else (alias,)] = float(value)
 

@@ -47,9 +47,6 @@ class Server(ThreadingHTTPServer):
         OSError: the server cannot listen on this address and port.
     """
 
-    daemon_threads = True
-    allow_reuse_address = True
-
     def __init__(self, worker: Worker, host: str, port: int) -> None:
         self.worker, self.registry = worker, build_registry(worker)
         if ":" in host:
