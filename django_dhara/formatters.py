@@ -60,10 +60,8 @@ class LineFormatter(logging.Formatter):
         return _indent_lines(super().formatStack(stack_info))
 
     def format(self, record: logging.LogRecord) -> str:
-        cached_text, record.exc_text = (
-            record.exc_text,
-            None,
-        )  # ignore any traceback text cached by another handler's formatter
+        cached_text = record.exc_text
+        record.exc_text = None  # ignore any traceback text cached by another handler's formatter
         try:
             return super().format(record)
         finally:

@@ -90,11 +90,11 @@ def readyz(request: HttpRequest) -> HttpResponse:
     except PayloadError as error:
         return gate.problem(400, "Invalid value", str(error))
     results = _run_checks(worker_filter)
+    checks = [result.as_dict() for result in results]
     failures = [result.reason for result in results if not result.is_good]
     if failures:
-        checks = [result.as_dict() for result in results]
         return gate.problem(503, "Not ready", "; ".join(failures), checks=checks)
-    return gate.success_response("ok", [result.as_dict() for result in results])
+    return gate.success_response("ok", checks)
 
 
 def _run_checks(worker_filter: WorkerFilter | None) -> list[CheckResult]:
@@ -129,11 +129,10 @@ def _get_name_parameter(request: HttpRequest, parameter: str) -> str:
 
 def _time_limited_execute(alias: str) -> sql.Execute:
     """Return a function that runs statements on the request's connection, with a time limit for each."""
-    execute_without_timeout = sql.on(alias)
 
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with sql.time_limit(alias, STATEMENT_SECONDS):
-            return execute_without_timeout(statement, parameters)
+            return sql.on(alias)(statement, parameters)
 
     return execute
 
