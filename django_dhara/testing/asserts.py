@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from heapq import merge
 from inspect import BoundArguments, Parameter
 from typing import Any
 
-from django_dhara.backend import DharaBackend
-from django_dhara.compat import DjangoTask, signature, task_backends
+from django_dhara.compat import DjangoTask, signature
 from django_dhara.conf import Options
 from django_dhara.flows import inputs
 from django_dhara.models import Task
 from django_dhara.results import TaskResult, read_results
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.shards import expand
-from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.backends import MemoryBackend, get_backend
 
 #: The maximum number of tasks that a failure message lists.
 MAX_SHOWN = 20
@@ -31,7 +29,7 @@ def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = N
     Returns:
         TaskResults with the current state: `task`, `args`, `kwargs`, `status` and so on.
     """
-    alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
+    alias = backend_alias(task, backend)
     path = _function_path(task)
     results = merge(*(_all_results(shard, path) for shard in expand(alias)), key=lambda result: result.id)
     return [result for result in results if path is None or result.task.module_path == path]
@@ -70,7 +68,7 @@ def assert_enqueued(
     if not matches if times is None else len(matches) != times:
         expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
-            f"{_format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {expected}, "
+            f"{format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {expected}, "
             f"but was enqueued "
             f"{format_times(len(matches))}. {_format_enqueued(task, backend)}"
         )
@@ -97,7 +95,7 @@ def assert_not_enqueued(
     matches = [result for result in results if _matches(result, args, kwargs, queue, may_be_partial=True)]
     _check_can_match(task, args, kwargs)
     if matches:
-        subject = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
+        subject = f"{format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
         raise AssertionError(
             f"{subject} have been enqueued, but {len(matches)} matched. {_format_enqueued(task, backend)}"
         )
@@ -111,13 +109,17 @@ def _check_can_match(task: DjangoTask | str | None, args: tuple[Any, ...], kwarg
         try:
             signature(known.func).bind_partial(*[None] * known.takes_context, *args, **kwargs)
         except TypeError as error:
-            raise AssertionError(f"{_format_call(path, args, kwargs, None)} can never be enqueued: {error}.") from None
+            raise AssertionError(f"{format_call(path, args, kwargs)} can never be enqueued: {error}.") from None
     elif path and (longer := [each for each in registry.paths() if each.endswith(f".{path}")]):
         raise AssertionError(f"There is no task called {path!r}. Did you mean {longer[0]!r}?")
 
 
 def format_times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
+
+
+def backend_alias(task: DjangoTask | str | None, backend: str | None) -> str:
+    return backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
 
 
 def _function_path(task: DjangoTask | str | None) -> str | None:
@@ -127,21 +129,13 @@ def _function_path(task: DjangoTask | str | None) -> str | None:
     return path
 
 
-def _all_results(alias: str, path: str | None) -> Iterator[TaskResult]:
-    backend = task_backends[alias]
+def _all_results(alias: str, path: str | None) -> list[TaskResult]:
+    backend = get_backend(alias)
     if isinstance(backend, MemoryBackend):
-        yield from backend.calls
-    elif isinstance(backend, DharaBackend):
-        yield from _database_results(backend, path)
-    else:
-        raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
-
-
-def _database_results(backend: DharaBackend, path: str | None) -> Iterator[TaskResult]:
+        return backend.calls
     rows = Task.objects.using(backend.settings.database).filter(backend=backend.alias)
     rows = rows if path is None else rows.filter(function=path)
-    for _, result in read_results(rows.order_by("enqueued_at", "id")):
-        yield result
+    return [result for _, result in read_results(rows.order_by("enqueued_at", "id"))]
 
 
 def _matches(
@@ -150,7 +144,7 @@ def _matches(
     kwargs: dict[str, Any],
     queue: str | None,
     *,
-    may_be_partial: bool = False,
+    may_be_partial: bool,
 ) -> bool:
     if queue is not None and result.task.queue_name != queue:
         return False
@@ -181,16 +175,16 @@ def _by_name(call: BoundArguments) -> dict[str, Any]:
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:
-    alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
+    alias = backend_alias(task, backend)
     results = enqueued(backend=alias)
     if not results:
         return f"Nothing was enqueued on backend {alias!r}."
-    lines = [f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in results]
+    lines = [f"  {format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in results]
     overflow_lines = [f"  ... and {len(lines) - MAX_SHOWN} more"] if len(lines) > MAX_SHOWN else []
     return "\n".join([f"Enqueued on backend {alias!r}:", *lines[:MAX_SHOWN], *overflow_lines])
 
 
-def _format_call(path: str | None, args: Any, kwargs: Any, queue: str | None) -> str:
+def format_call(path: str | None, args: Any, kwargs: Any, queue: str | None = None) -> str:
     arguments = [repr(arg) for arg in args] + [f"{name}={value!r}" for name, value in kwargs.items()]
     text = ", ".join(arguments)
     text = text if len(text) <= 300 else f"{text[:300]}…"

@@ -26,7 +26,7 @@ from django.dispatch import receiver
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_dhara.backend import QueueBackend
+from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding.calls import encode_call
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
@@ -177,7 +177,7 @@ class MemoryBackend(QueueBackend):
             except IdempotencyConflict as error:
                 raise explain_bulk_conflict(error, rows) from None
             block.results = [
-                entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in stored_calls
+                entry.result if is_new else copy_as_duplicate(entry.result) for entry, is_new in stored_calls
             ]
         return block.results
 
@@ -282,22 +282,22 @@ class MemoryBackend(QueueBackend):
         """
         return _combined_memory().find(result_id).result
 
-    def _store_call(self, row: Row, block: _AtomicBlock) -> tuple[Row, Entry, bool]:
+    def _store_call(self, row: Row, block: _AtomicBlock) -> tuple[Entry, bool]:
         """Return the entry for a call, and whether it is new."""
         keyed_entry = self.memory.keyed(row.function, row.key) if row.key is not None else None
         if keyed_entry is not None:
-            as_duplicate(row, keyed_entry, keyed_entry.result)
-            return row, keyed_entry, False
+            as_duplicate(row, keyed_entry, keyed_entry.result)  # raises if the arguments differ
+            return keyed_entry, False
         if row.unique is not None and (existing := self.memory.twin(row.twin_key, row.unique)) is not None:
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
                 _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)
-            return row, existing, False
+            return existing, False
         entry = _new_entry(self.alias, row)
         self.memory.entries.append(entry)
         block.entries.append(entry)
         block.undo.callback(self.memory.entries.remove, entry)
-        return row, entry, True
+        return entry, True
 
 
 class ManualBackend(MemoryBackend):
@@ -360,6 +360,14 @@ class _Watch:
         return Part(str(part.id), part.state) if part else None
 
 
+def get_backend(alias: str) -> MemoryBackend | DharaBackend:
+    """Return the backend with this alias in TASKS, or raise TypeError if the test tools do not support it."""
+    backend = task_backends[alias]
+    if not isinstance(backend, MemoryBackend | DharaBackend):
+        raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
+    return backend
+
+
 def release_and_run(new: Iterable[Entry] = ()) -> None:
     """Release the tasks whose dependencies are met. Then run any new or released tasks that use `InlineBackend`."""
     entries = [*new, *_release_tasks()]
@@ -393,10 +401,6 @@ def _find_upstreams(ids: Sequence[str]) -> list[Entry]:
         raise TaskResultDoesNotExist(
             f"Cannot wait for task {error.args[0]}, because it is not in any in-memory backend. Nothing was enqueued."
         ) from None
-
-
-def _duplicate_result(row: Row, entry: Entry) -> TaskResult:
-    return copy_as_duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
 
 
 def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:

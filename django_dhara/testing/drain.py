@@ -38,8 +38,8 @@ from django.db import DatabaseError
 from django.utils import timezone, translation
 
 from django_dhara import checkpoints
-from django_dhara.backend import DharaBackend, QueueBackend
-from django_dhara.compat import TaskResultDoesNotExist, task_backends
+from django_dhara.backend import QueueBackend
+from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.durations import parse_time_or_duration
 from django_dhara.errors import Suspended
 from django_dhara.lifecycle import Claim
@@ -50,7 +50,7 @@ from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
 from django_dhara.tasks.shards import expand
 from django_dhara.testing import causes
-from django_dhara.testing.backends import InlineBackend, MemoryBackend
+from django_dhara.testing.backends import InlineBackend, MemoryBackend, get_backend
 from django_dhara.testing.limits import keeping_throttles
 from django_dhara.testing.plan import Plan
 from django_dhara.testing.rows import DatabaseStore
@@ -190,7 +190,7 @@ def _drains(alias: str, queues: Iterable[str] | None, horizon: timedelta, plan: 
 
 
 def _make_drain(alias: str, queue_names: tuple[str, ...] | None, horizon: timedelta, plan: Plan) -> Drain:
-    backend = task_backends[alias]
+    backend = get_backend(alias)
     if isinstance(backend, InlineBackend):
         if plan.replay:
             raise ValueError("InlineBackend has already run its tasks. For replay=True, use ManualBackend instead.")
@@ -198,10 +198,8 @@ def _make_drain(alias: str, queue_names: tuple[str, ...] | None, horizon: timede
     if isinstance(backend, MemoryBackend):
         memory = backend.memory.on_queues(queue_names, backend.throttled_until if plan.leave_waiting else None)
         return Drain(backend, memory, horizon=horizon, plan=plan)
-    if isinstance(backend, DharaBackend):
-        store = DatabaseStore(backend, queue_names, leave_waiting=plan.leave_waiting)
-        return Drain(backend, store, horizon=horizon, plan=plan)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
+    store = DatabaseStore(backend, queue_names, leave_waiting=plan.leave_waiting)
+    return Drain(backend, store, horizon=horizon, plan=plan)
 
 
 def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool) -> timedelta:
@@ -304,10 +302,8 @@ class Drain:
     def results(self) -> list[TaskResult]:
         task_results = []
         for id_ in self._ran:
-            try:
+            with suppress(TaskResultDoesNotExist):  # a function deleted its own row
                 task_results.append(self._store.result(id_))
-            except TaskResultDoesNotExist:
-                continue  # a function deleted its own row
         return task_results
 
     def _new_run(self, claim: Claim) -> SimulatedRun:

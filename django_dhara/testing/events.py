@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import task_backends
 from django_dhara.encoding.calls import encode_call
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
 from django_dhara.tasks.shards import expand
-from django_dhara.testing.asserts import MAX_SHOWN, format_times
-from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.asserts import MAX_SHOWN, format_call, format_times
+from django_dhara.testing.backends import MemoryBackend, get_backend
 
 
 def published(topic: str | Topic, /) -> list[dict[str, Any]]:
@@ -38,7 +37,7 @@ def assert_published(topic: str | Topic, /, *, times: int | None = None, **argum
     if not count if times is None else count != times:
         expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
-            f"{_format_event(_topic_name(topic), arguments)} should have been published {expected}, "
+            f"{_format_event(topic, arguments)} should have been published {expected}, "
             f"but was published {format_times(count)}. "
             f"{_format_published(topic)}"
         )
@@ -53,7 +52,7 @@ def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
     __tracebackhide__ = True
     if count := _count_published(topic, arguments):
         raise AssertionError(
-            f"{_format_event(_topic_name(topic), arguments)} should not have been published, "
+            f"{_format_event(topic, arguments)} should not have been published, "
             f"but was published {format_times(count)}. "
             f"{_format_published(topic)}"
         )
@@ -75,12 +74,8 @@ def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _backend_events(alias: str) -> list[tuple[str, dict[str, Any]]]:
-    backend = task_backends[alias]
-    if isinstance(backend, MemoryBackend):
-        return backend.events
-    if isinstance(backend, DharaBackend):
-        return _database_events(backend)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
+    backend = get_backend(alias)
+    return backend.events if isinstance(backend, MemoryBackend) else _database_events(backend)
 
 
 def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
@@ -99,9 +94,8 @@ def _event_arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
     return next((candidate["kwargs"] for candidate in candidates if candidate), {})
 
 
-def _format_event(name: str, arguments: dict[str, Any]) -> str:
-    text = ", ".join([repr(name), *(f"{key}={value!r}" for key, value in arguments.items())])
-    return f"publish({text if len(text) <= 300 else f'{text[:300]}…'})"
+def _format_event(topic: str | Topic, arguments: dict[str, Any]) -> str:
+    return format_call("publish", [_topic_name(topic)], arguments)
 
 
 def _format_published(topic: str | Topic) -> str:

@@ -116,12 +116,6 @@ def _find_reachable(frontier: list[Entry], neighbours: Callable[[Entry], Iterabl
     visited_entries: dict[Entry, None] = {}
     while frontier:
         visited_entries |= dict.fromkeys(frontier)
-        frontier = list(
-            {
-                neighbour: None
-                for entry in frontier
-                for neighbour in neighbours(entry)
-                if neighbour not in visited_entries
-            }
-        )
+        adjacent_entries = dict.fromkeys(chain.from_iterable(map(neighbours, frontier)))
+        frontier = [entry for entry in adjacent_entries if entry not in visited_entries]
     return list(visited_entries)

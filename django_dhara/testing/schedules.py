@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import chain, islice, takewhile
 from typing import Any
@@ -20,6 +20,7 @@ from django_dhara.results import TaskResult
 from django_dhara.schedules.options import Recurrence, Times, to_recurrences
 from django_dhara.schedules.times import validate_cron_line
 from django_dhara.tasks import registry
+from django_dhara.testing.asserts import backend_alias
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
 #: The maximum number of slots (scheduled times) that `fire_all` fires for one schedule.
@@ -42,7 +43,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     Raises:
         ScheduleError: no schedule matches, more than one matches, or the schedule starts no task.
     """
-    all_schedules = fireable_schedules(_backend_alias(schedule, backend))
+    all_schedules = fireable_schedules(backend_alias(schedule, backend))
     matches = _filter_schedules(all_schedules, schedule)
     if len(matches) > 1 and len({match.name for match in matches}) == 1:
         raise ScheduleError(f"several shards have the schedule {matches[0].name!r}. Pass backend=, or use fire_all().")
@@ -87,7 +88,7 @@ def fire_all(
     Raises:
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
-    matches = _filter_schedules(fireable_schedules(_backend_alias(schedule, backend)), schedule)
+    matches = _filter_schedules(fireable_schedules(backend_alias(schedule, backend)), schedule)
     limit = parse_time_or_duration(until, "until")
     end = to_utc(limit) if isinstance(limit, datetime) else to_utc(since or timezone.now()) + limit
     if since is not None:
@@ -129,14 +130,11 @@ def _assert_has_schedule(
     task: DjangoTask | str, when: Recurrence | None, args: tuple[Any, ...], kwargs: dict[str, Any], backend: str | None
 ) -> None:
     __tracebackhide__ = True
-    matches = [
-        schedule
-        for schedule in fireable_schedules(_backend_alias(task, backend))
-        if schedule.function == _function_path(task)
-    ]
+    path = _function_path(task)
+    matches = [schedule for schedule in fireable_schedules(backend_alias(task, backend)) if schedule.function == path]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
-    encoded = encode_call(registry.known(_function_path(task)), args, kwargs, max_bytes=50_000_000)
+    encoded = encode_call(registry.known(path), args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
     if not any(_schedule_matches(schedule, when, arguments) for schedule in matches):
         expected = (
@@ -150,9 +148,7 @@ def _assert_has_schedule(
             f"\n  {schedule.name}: {_format_recurrence(schedule.recurrence, schedule.arguments)}"
             for schedule in matches
         )
-        raise AssertionError(
-            f"{_function_path(task)} should have {expected}. It has {f'these:{listing}' if matches else 'none.'}"
-        )
+        raise AssertionError(f"{path} should have {expected}. It has {f'these:{listing}' if matches else 'none.'}")
 
 
 def _schedule_matches(schedule: FireableSchedule, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
@@ -162,10 +158,6 @@ def _schedule_matches(schedule: FireableSchedule, when: Recurrence | None, argum
 
 def _function_path(schedule: DjangoTask | str) -> str:
     return schedule.module_path if isinstance(schedule, DjangoTask) else schedule  # type: ignore[misc]
-
-
-def _backend_alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
-    return backend or (schedule.backend if isinstance(schedule, DjangoTask) else "default")  # type: ignore[misc]
 
 
 def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask | str | None) -> list[FireableSchedule]:
@@ -200,7 +192,7 @@ def _normalize_recurrence(when: Recurrence) -> Recurrence:
 
 def _format_recurrence(when: Recurrence, arguments: dict[str, Any] | None) -> str:
     """Describe a recurrence in one line, with the options that differ from their defaults."""
-    values = {field.name: getattr(when, field.name) for field in fields(when) if field.name in _OPTION_DEFAULTS}
+    values = {name: getattr(when, name) for name in _OPTION_DEFAULTS}
     options = [f", {name}={value}" for name, value in values.items() if value != _OPTION_DEFAULTS[name]]
     rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
     return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])

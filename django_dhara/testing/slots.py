@@ -13,7 +13,6 @@ from typing import Any, Protocol
 from django.utils import timezone
 
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
 from django_dhara.models import Schedule, Slot, Task
@@ -25,7 +24,7 @@ from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import expand
-from django_dhara.testing.backends import MemoryBackend
+from django_dhara.testing.backends import MemoryBackend, get_backend
 
 #: A slot (scheduled time) that has fired, and the result of the task that was enqueued for it.
 Fired = tuple[datetime, TaskResult]
@@ -58,16 +57,10 @@ def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
 
 
 def _backend_schedules(alias: str) -> Sequence[FireableSchedule]:
-    backend = task_backends[alias]
+    backend = get_backend(alias)
     registry.discover()
     if isinstance(backend, MemoryBackend):
         return [MemorySchedule(backend, schedule) for _, schedule in sorted(define.declared_schedules(alias).items())]
-    if isinstance(backend, DharaBackend):
-        return _database_schedules(backend)
-    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
-
-
-def _database_schedules(backend: DharaBackend) -> list[DatabaseSchedule]:
     define.write_declared(sql.on(backend.settings.database), backend.alias)
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     return [DatabaseSchedule(backend, row) for row in rows.order_by("name")]
