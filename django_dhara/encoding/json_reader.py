@@ -221,11 +221,11 @@ class _Reader:
             for field in fields(cls)
         }
         values = self._read_fields(value, hint, required, location)
-        return _create(
-            cls,
-            {field.name: values[field.name] for field in fields(cls) if field.init and field.name in values},
-            location,
-        )
+        arguments = {field.name: values[field.name] for field in fields(cls) if field.init and field.name in values}
+        try:
+            return cls(**arguments)
+        except Exception as error:  # noqa: BLE001 - `__post_init__` is user code
+            raise _rejection_error(cls, error, location) from None
 
     def _read_namedtuple(self, value: Any, hint: Any, location: _Location) -> Any:
         cls = get_origin(hint) or hint
@@ -385,13 +385,6 @@ def _check_hashes(items: list[Any], location: _Location) -> list[Any]:
             location, f"more than {MAX_COLLISIONS:,} items are duplicates or have the same hash; remove them"
         )
     return items
-
-
-def _create(cls: Any, values: dict[str, Any], location: _Location) -> Any:
-    try:
-        return cls(**values)
-    except Exception as error:  # noqa: BLE001 - `__post_init__` is user code
-        raise _rejection_error(cls, error, location) from None
 
 
 def _alias_of(cls: Any, name: str) -> str:

@@ -105,7 +105,7 @@ def normalised(value: object, root: str, walk: "Walk") -> Any:
         PayloadError: the value cannot be stored; see `Walk`.
     """
     try:
-        return _any(value, walk, 1)
+        return normalise_leaf(value, walk, 1)
     except Refused as refused:
         raise refused.under(root) from refused.__cause__
     except Exception as error:  # for example, another thread changed a list, or the stack is nearly full
@@ -175,10 +175,6 @@ class Refused(Exception):
 
 def normalise_leaf(value: Any, walk: Walk, depth: int) -> Any:
     """Like `normalised`, but for part of a larger value. Raises `Refused`, and the caller adds the path."""
-    return _any(value, walk, depth)
-
-
-def _any(value: Any, walk: Walk, depth: int) -> Any:
     return _RULES.get(type(value), _other)(value, walk, depth)
 
 
@@ -220,7 +216,7 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
         raise Refused(f"{class_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
     # Do not charge this step to the size budget, because it would overcount. As a value, 1e300 is stored with 301
     # digits, but as a key it is stored as the short text "1e+300".
-    plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
+    plain = normalise_leaf(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     walk.has_converted |= cls is bytes
     if type(plain) is not str:
         walk.converts(f"a key of type {class_name(cls)} would be stored as a str")

@@ -58,7 +58,7 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool, rows:
 
 
 class _Restorer:
-    def __init__(self, load: bool, rows: list[RowKey] | None = None) -> None:
+    def __init__(self, load: bool, rows: list[RowKey] | None) -> None:
         self._load, self._rows = load, rows
 
     def restore(self, plain: Any, note: Note, annotation: Annotation) -> Any:
@@ -69,10 +69,9 @@ class _Restorer:
             return _SCALARS[kind](plain, *details)
         if kind in _COLLECTIONS:
             return _COLLECTIONS[kind](self._restore_items(plain, details, annotation))
-        method = getattr(self, f"_restore_{kind}", None) if kind in _OTHER_KINDS else None
-        if method is None:
+        if kind not in _OTHER_KINDS:
             raise PayloadError(f"The type {kind!r} is unknown. You may need a newer version of django_dhara.")
-        return method(plain, annotation, *details)
+        return getattr(self, f"_restore_{kind}")(plain, annotation, *details)
 
     def _restore_items(self, items: list[Any], notes: list[Note], annotation: Annotation) -> list[Any]:
         if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "model":

@@ -17,7 +17,7 @@ from enum import Enum, Flag
 from functools import lru_cache, reduce
 from math import isfinite
 from operator import or_
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import router
@@ -32,8 +32,6 @@ from django_dhara.encoding.user_text import MAX_TEXT
 
 _BOOLEANS = {"true": True, "false": False, "1": True, "0": False}
 
-_T = TypeVar("_T")
-
 
 class Scalar(NamedTuple):
     """Describes how to parse the values of one class from JSON."""
@@ -46,12 +44,6 @@ class Scalar(NamedTuple):
 def _require(condition: object) -> None:
     if not condition:
         raise ValueError("the value is invalid")
-
-
-def _found(value: _T | None) -> _T:
-    if value is None:
-        raise ValueError("the value is invalid")
-    return value
 
 
 def _text(value: Any, exact: bool = False, stored_form: str = "") -> str:
@@ -106,7 +98,10 @@ def _read_uuid(value: Any, exact: bool) -> UUID:
 
 
 def _read_date(value: Any, exact: bool) -> date:
-    return _found(dateparse.parse_date(_text(value, exact, r"\d{4}-\d\d-\d\d$")))
+    parsed = dateparse.parse_date(_text(value, exact, r"\d{4}-\d\d-\d\d$"))
+    if parsed is None:
+        raise ValueError("the value is invalid")
+    return parsed
 
 
 def _read_time(value: Any, exact: bool) -> time:
@@ -167,14 +162,12 @@ def member_of(cls: type[Enum]) -> Scalar:
     """Return a parser for an enum. Combined flags may be given as a number or as text, such as "READ|WRITE"."""
     choice = choice_of(tuple(cls.__members__.values()))
 
-    def read(value: Any, exact: bool) -> Any:
-        if not issubclass(cls, Flag):
-            return choice.read(value, exact)
+    def read_flags(value: Any, exact: bool) -> Any:
         if type(value) is int:
             return cls(value)
         return reduce(or_, (choice.read(name, exact) for name in _text(value).split("|")))
 
-    return Scalar(choice.expected, read)
+    return Scalar(choice.expected, read_flags) if issubclass(cls, Flag) else choice
 
 
 def instance_of(cls: type[Model]) -> Scalar:
