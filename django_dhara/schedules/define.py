@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -109,11 +110,9 @@ def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     metadata_options = {name: options.pop(name) for name in (rare_options.KEEP, rare_options.ERASE) if name in options}
     if isinstance(expires := getattr(task, "expires", None), timedelta):
         metadata_options["expires"] = expires.total_seconds()
-    return (
-        options | {"metadata": {**(options.get("metadata") or {}), OPTIONS_KEY: metadata_options}}
-        if metadata_options
-        else options
-    )
+    if metadata_options:
+        options["metadata"] = {**(options.get("metadata") or {}), OPTIONS_KEY: metadata_options}
+    return options
 
 
 def _check_repeatable(task: DjangoTask) -> None:
@@ -182,12 +181,10 @@ def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
     Raises:
         DharaError, InvalidTask: the schedule cannot be stored.
     """
-    timing = Recurrence(**{name: getattr(recurrence, name) for name in _TIMING_FIELDS})
+    timing = replace(recurrence, args=(), kwargs={})
     call = Call(task.using(**recurrence.using) if recurrence.using else task, tuple(recurrence.args), recurrence.kwargs)
     return build_definition(declared_name(task.module_path, recurrence), "CODE", timing, call)
 
-
-_TIMING_FIELDS = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
 
 _NOW = "/* dhara:now */ SELECT statement_timestamp()"
 
@@ -243,7 +240,9 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
         return
     [[now]] = execute(_NOW, {})
     columns = dict(zip(Definition._fields, map(array, zip(*definitions, strict=True)), strict=True))
-    slots = [_next_slot_times(definition, to_utc(now)) for definition in definitions]
+    slots = [
+        next_slot_and_start(load_recurrence(definition), definition.name, to_utc(now)) for definition in definitions
+    ]
     next_slot, due_at = (array(column) for column in zip(*slots, strict=True))
     execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
     names, source = [definition.name for definition in definitions], definitions[0].source
@@ -253,11 +252,6 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
         )
     if source == "PROGRAM":
         owners.record_owner(execute, backend, names, by_api=by_api)
-
-
-def _next_slot_times(definition: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
-    """Return the schedule's next slot and its start time, which includes jitter."""
-    return next_slot_and_start(load_recurrence(definition), definition.name, now)
 
 
 def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:

@@ -7,7 +7,6 @@ workers merge the two rows before running either schedule, so each slot still en
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django_dhara.database.sql import Execute
@@ -93,16 +92,13 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
         task = registry.known(alias)
         if task is None or task.module_path == alias:  # another function now has this name
             continue
-        names = {declared_name(alias, name): declared_name(task.module_path, name) for name in _get_schedules(task)}
+        recurrences = getattr(task, "schedule", None) or ()
+        names = {declared_name(alias, each): declared_name(task.module_path, each) for each in recurrences}
         params = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
         if params["name"] is None or not execute(_RENAME, params):
             delete_late_slots(execute, [removed for (removed,) in execute(_MERGE, params)])
         renamed_functions.add(task.module_path)
     return renamed_functions
-
-
-def _get_schedules(task: object) -> Sequence[Recurrence]:
-    return getattr(task, "schedule", None) or ()
 
 
 def exclude_renamed(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
