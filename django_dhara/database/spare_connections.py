@@ -223,14 +223,12 @@ def _take(alias: str, parameters: dict[str, Any]) -> _Session | None:
     each tenant has its own parameters.
     """
     with _lock:
-        for session in reversed(_spares):
-            if session.alias == alias and session.parameters == parameters:
-                _spares.remove(session)
-                return session
-        oldest = next((session for session in _spares if session.alias == alias), None)
-        if oldest is not None:
-            _spares.remove(oldest)
-        return oldest
+        sessions = [session for session in _spares if session.alias == alias]
+        if not sessions:
+            return None
+        chosen = next((session for session in reversed(sessions) if session.parameters == parameters), sessions[0])
+        _spares.remove(chosen)
+        return chosen
 
 
 def _add(session: _Session) -> None:
