@@ -290,7 +290,7 @@ def _insert(
 
 
 def _insert_new_rows(
-    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
+    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None
 ) -> None:
     """Insert the rows whose keys are not in use yet. Set `enqueued_at` on inserted rows, and clear it on the rest."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
@@ -319,8 +319,6 @@ def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> No
     keys = defaultdict(list)
     for row in rows:
         keys[row.function].append(row.key)
-    if not keys:
-        return
     condition = reduce(
         or_, (Q(function=path, idempotency_key__in=function_keys) for path, function_keys in keys.items())
     )

@@ -47,7 +47,8 @@ def waits_for(database: str, id_: UUID) -> str | None:
     if task is None:
         return None
     if task["awaits"]:
-        return _describe_upstreams(sql.on(database), id_)
+        [progress] = sql.on(database)(_UPSTREAMS, {"id": id_})
+        return describe_progress(*progress)
     reasons = blocking_reasons(sql.on(database), task["backend"], task["function"], task["line"] or "")
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
         reasons.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
@@ -56,10 +57,6 @@ def waits_for(database: str, id_: UUID) -> str | None:
             0, _("due in %(time)s") % {"time": format_duration((task["run_at"] - task["now"]).total_seconds())}
         )
     return ", ".join(reasons) or _("waiting for its turn or a free worker")
-
-
-def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:
-    return describe_progress(*execute(_UPSTREAMS, {"id": id_})[0])
 
 
 def describe_progress(total: int, done: int, dead: int, function: str) -> str:

@@ -172,7 +172,7 @@ class LimitClaimer:
         lanes = {
             lane: is_paused
             for lane, is_paused in waiting_lanes(execute, self._selection.backend).items()
-            if self._serves_lane(lane)
+            if self._selection.includes(lane.queue)
         }
         self._update_rotations(lanes)
         kept_rules = self._rules if started_at < self._keep_rules_until else {}
@@ -204,11 +204,8 @@ class LimitClaimer:
         for *lane, line in execute(_NEWEST_LINES, {"backend": self._selection.backend}):
             if rotation := self._rotations.get(Lane(*lane)):
                 rotation.add(line)
-            elif self._serves_lane(Lane(*lane)):
+            elif self._selection.includes(Lane(*lane).queue):
                 self._wakes_at = 0.0  # only a scan adds a lane
-
-    def _serves_lane(self, lane: Lane) -> bool:
-        return self._selection.includes(lane.queue)
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
         """Return the lane (queue, function and priority) to try next, ignoring the functions in `left_out`."""

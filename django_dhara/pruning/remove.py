@@ -91,10 +91,8 @@ def remove_tasks(execute: Execute, verb: str, locked: str, parameters: Mapping[s
         return RemovalResult([], [])
     resolve_originals(execute, lock_parameters["id"])
     rows = execute(_REMOVE, lock_parameters)
-    deleted_ids, discarded_ids = (
-        [id_ for id_, is_deleted in rows if is_deleted],
-        [id_ for id_, is_deleted in rows if not is_deleted],
-    )
+    deleted_ids = [id_ for id_, is_deleted in rows if is_deleted]
+    discarded_ids = [id_ for id_, is_deleted in rows if not is_deleted]
     delete_steps_and_logs(execute, deleted_ids)
     return RemovalResult(deleted_ids, discarded_ids, len(finish_times), max(finish_times))
 
