@@ -374,7 +374,7 @@ CHILDREN_LATE = _worker_event(
     "worker.children_late",
     WARNING,
     "Worker %(worker)s has only %(ready)d of %(processes)d child processes ready; the others are still "
-    "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
+    "starting after several seconds, and are slow or stuck importing the settings, an app or its tasks",
 )
 WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
 MEMORY_LIMIT = _worker_event(

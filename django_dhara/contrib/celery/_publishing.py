@@ -43,7 +43,8 @@ def possible_writers(task: Task) -> list[str]:
 
 def _short_repr(value: object) -> str:
     with suppress(Exception):  # a model's `__str__` can raise anything
-        return repr(value)[:1024]
+        text = repr(value)
+        return text if len(text) <= 1024 else f"{text[:1021]}..."
     return "<unrepresentable>"
 
 

@@ -323,9 +323,11 @@ def test_each_parameter_that_needs_pickle_is_reported(audit, app):
         "typing.Any": "no precise", "str | dict": "no precise", "dict[int, str]": "keys become",
         "list[tuple[int, ...]]": "a tuple", "Level": "plain value", "'list[Parcel]'": "loaded again",
         "Exception": "cannot be stored", "'Undefined'": "cannot be read", "Checked": "__post_init__", "Row": "a tuple",
+        "datetime.datetime": "fixed offset", "typing.Counter[str]": "plain value", "ContentFile": "a file",
     }  # fmt: skip
     fine = ["list[int] | None", "dict[str, datetime.date]", "Color", "typing.Literal['a']", "Scan"]
     source = """
+from django.core.files.base import ContentFile
 class Row(typing.TypedDict):
     size: tuple[int, int]
 @dataclasses.dataclass

@@ -36,7 +36,7 @@ _COMPANIONS = BLOCKED_MODULES | {
     "billiard.einfo": "",
     "billiard.exceptions": _EXCEPTIONS,
     "django_celery_beat": "Nothing runs its rows. Use django_dhara.schedules.set() with task.native.bind(...).",
-    "django_celery_results": "It gets no new rows. Use AsyncResult or django_dhara.models.Task.",
+    "django_celery_results": "Workers neither add nor update its rows. Use AsyncResult or django_dhara.models.Task.",
     "psycopg2": "Django uses psycopg 3 once it is installed. Take its errors and classes from `psycopg`.",
     "kombu": MODULE_HINTS["app.amqp"],
     "kombu.exceptions": _EXCEPTIONS,

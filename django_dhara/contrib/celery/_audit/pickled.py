@@ -5,11 +5,14 @@ from __future__ import annotations
 import ast
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
+from datetime import datetime
 from enum import Enum
 from inspect import getattr_static
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
+
+from django.core.files import File
 
 from django_dhara.compat import get_annotations, signature
 from django_dhara.contrib.celery import _arguments, _options, _state
@@ -25,11 +28,16 @@ _UNKNOWN = (
     "Look at what the callers pass, and annotate it, as in list[int], dict[str, str] or Order.",
 )
 _MODEL = (
-    "has a model instance, which is loaded again. Unsaved changes are lost, and the task is DEAD if the row is deleted",
-    "If either can happen, pass the id or the values that the task needs.",
+    (
+        "has a model instance, which is loaded again. Unsaved changes and annotations are lost, "
+        "and the task is DEAD if the row is deleted"
+    ),
+    "If that can happen, pass the id or the values that the task needs.",
 )
 _KEYS = ("has a dict whose keys become strings", "Convert the keys in the function, or pass a list of pairs.")
 _TUPLE = ("has a tuple, which becomes a list", "Convert it in the function, and annotate it as a list.")
+_ZONE = ("has a datetime, whose time zone becomes a fixed offset", "Call astimezone() before you add days to it.")
+_FILE = ("has a file, which cannot be stored", "Save it to a storage that workers can read, and pass its name.")
 _HIDDEN = (
     "cannot use its annotation, because the task is a class, has typing=False or is behind a decorator",
     "Pass ids and JSON values.",
@@ -87,7 +95,7 @@ def _of_hint(hint: Any, annotation: Annotation, outer: tuple[type, ...]) -> Iter
             yield from _of_hint(part, annotation, outer)
     elif issubclass(cls, tuple) or (issubclass(cls, Enum) and issubclass(cls, str | int | float)):
         if not is_kept:
-            yield f"has a {cls.__name__}, which becomes a plain value", "Convert it back in the function."
+            yield f"has an instance of {cls.__name__}, which becomes a plain value", "Convert it back in the function."
     else:
         yield from _of_class(cls, annotation, outer)
 
@@ -96,13 +104,27 @@ def _of_class(cls: type, annotation: Annotation, outer: tuple[type, ...]) -> Ite
     if is_dataclass(cls) or is_typeddict(cls):
         if hasattr(cls, "__post_init__"):
             remedy = "Make sure that it can run again. If it raises, as for a file that has gone, the task fails."
-            yield f"has a {cls.__name__}, whose __post_init__() runs again in the worker", remedy
+            yield f"has an instance of {cls.__name__}, whose __post_init__() runs again in the worker", remedy
         for name in [field.name for field in fields(cls)] if is_dataclass(cls) else get_annotations(cls):
             yield from _differences(annotation.of_field(cls, name), (*outer, cls))
-    elif typed.kind_of(cls) == "model":
+    else:
+        yield from _of_leaf(cls, is_kept=any(map(is_dataclass, outer)))
+
+
+def _of_leaf(cls: type, *, is_kept: bool) -> Iterator[tuple[str, str]]:
+    if typed.kind_of(cls) == "model":
         yield _MODEL
+    elif cls is datetime and not is_kept:
+        yield _ZONE
+    elif issubclass(cls, File):
+        yield _FILE
+    elif issubclass(cls, dict | list | str):
+        yield f"has an instance of {cls.__name__}, which becomes a plain value", "Convert it back in the function."
     elif not typed.needs_note(cls):
-        yield f"has a {cls.__name__}, which cannot be stored", "When you enqueue the task, pass ids or plain values."
+        yield (
+            f"has an instance of {cls.__name__}, which cannot be stored",
+            "When you enqueue the task, pass ids or plain values.",
+        )
 
 
 RULES = ((ast.FunctionDef, check_task),)

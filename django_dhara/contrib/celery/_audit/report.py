@@ -107,6 +107,10 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
         f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
+        (
+            "They are JSON, so subclasses of str, dict and list become plain values. NUL characters, NaN and infinity "
+            "are refused in arguments, and replaced in results. Long messages of exceptions are shortened."
+        ),
         "Each worker replaces beat and needs its settings and environment, unless started with --no-schedule.",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
     )
