@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
-from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
@@ -23,6 +22,7 @@ from django.views.decorators.http import require_safe
 from django_dhara.access import gate
 from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
+from django_dhara.database.isolation import non_atomic_view
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.health import checks as health
@@ -72,7 +72,7 @@ _cache_without_shards = ProbeCache()
 
 @csrf_exempt
 @require_safe
-@transaction.non_atomic_requests
+@non_atomic_view
 def livez(request: HttpRequest) -> HttpResponse:
     """Return 200 if this process is running. This view needs no database, session or permission."""
     return gate.success_response("ok", [])
@@ -80,7 +80,7 @@ def livez(request: HttpRequest) -> HttpResponse:
 
 @csrf_exempt
 @require_safe
-@transaction.non_atomic_requests
+@non_atomic_view
 def readyz(request: HttpRequest) -> HttpResponse:
     """Check whether this process can use the task queue. If not, return 503 with a problem document."""
     if (error_response := gate.deny_unauthorized(request)) is not None:

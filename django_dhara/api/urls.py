@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import include, path, re_path
 from django.utils.cache import get_conditional_response, set_response_etag
@@ -29,6 +28,7 @@ from django_dhara.api import (
 )
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import api
+from django_dhara.database.isolation import non_atomic_view
 
 __all__ = ["urlpatterns"]
 
@@ -61,9 +61,7 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
 
     guarded: View = csrf_exempt(wrapper)  # `access.authenticate` does the CSRF check for requests that use a session
     # Opt out of ATOMIC_REQUESTS on all databases, so that a response only reports changes that are already committed.
-    for alias in connections:
-        guarded = transaction.non_atomic_requests(alias)(guarded)
-    return guarded
+    return non_atomic_view(guarded)
 
 
 def _raise_for_405(response: HttpResponse) -> HttpResponse:

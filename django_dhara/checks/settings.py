@@ -322,7 +322,8 @@ def check_databases(
             if server.isolation in ("repeatable read", "serializable"):
                 setting_name = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
-                    yield from _check_atomic_functions(backend.alias, setting_name)
+                    if database in _queue_databases([backend]):
+                        yield from _check_atomic_functions(backend.alias, setting_name)
             if apps.is_installed("django_dhara"):
                 from django_dhara.checks import waiting
 

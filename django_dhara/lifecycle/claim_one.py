@@ -1,7 +1,8 @@
 """Claims a single task by id, for a worker that was notified of only that task; see `worker/claims.py`.
 
 When only one task is claimed, PostgreSQL spends more time initializing the plan of the general `claim` statement than
-executing it. This simpler statement needs just one index scan.
+executing it. This simpler statement needs just one index scan. Without it, the median latency in W4 is 1.23 times as
+long; see benchmarks/REASONS.md.
 """
 
 from __future__ import annotations

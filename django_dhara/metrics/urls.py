@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from functools import cache
 
-from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.http import require_safe
@@ -15,6 +14,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from django_dhara.access import gate
+from django_dhara.database.isolation import non_atomic_view
 from django_dhara.health import checks
 from django_dhara.metrics import shared
 from django_dhara.metrics.families import ProcessFamilies
@@ -35,7 +35,7 @@ def registry() -> CollectorRegistry:
 
 
 @require_safe
-@transaction.non_atomic_requests
+@non_atomic_view
 def metrics(request: HttpRequest) -> HttpResponse:
     """Return the metrics of all queues in the requested format: Prometheus text or OpenMetrics."""
     if (error_response := gate.deny_unauthorized(request, whole=True)) is not None:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.http import require_safe
 
+from django_dhara.database.isolation import non_atomic_view
 from django_dhara.progress.views import serve
 
 app_name = "dhara_progress"
 
 
 @require_safe
+@non_atomic_view
 def progress(request: HttpRequest, token: str) -> HttpResponse:
     """Show the progress of a task to anyone who has its token."""
     return serve(request, token)
@@ -20,7 +21,5 @@ def progress(request: HttpRequest, token: str) -> HttpResponse:
 
 # This does what `@login_not_required` does. Importing that decorator would require `django.contrib.auth`.
 progress.login_required = False  # type: ignore[attr-defined]
-for _alias in connections:
-    progress = transaction.non_atomic_requests(using=_alias)(progress)
 
 urlpatterns = [path("<str:token>/", progress, name="progress")]

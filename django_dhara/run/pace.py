@@ -3,6 +3,9 @@
 The ORM runs on threads, which share one core because of the GIL. Once that core is busy, further threads only slow the
 others down, and each of them needs a database connection. So the limit shrinks while the process is using a whole core,
 and grows while it is not, for example because queries are slow. Calls of functions that have started are never delayed.
+
+Without this limit, the coroutines of W19 reach 0.69 of their rate, and use about 100 connections instead of 10; see
+benchmarks/REASONS.md.
 """
 
 from __future__ import annotations

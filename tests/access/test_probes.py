@@ -1,9 +1,12 @@
 """/livez, /readyz and the checks of `dhara_health`: each answer gives a reason, and only /livez is public."""
 
 import json
+from importlib.util import find_spec
+from runpy import run_path
 
 import pytest
 from django.contrib.auth.models import Permission, User
+from django.core.handlers.base import BaseHandler
 from django.db import OperationalError, connection, connections
 from django.test import Client
 from django.urls import include, path
@@ -294,3 +297,10 @@ def set_lease(row, delta):
 def test_findings_are_json():
     [finding] = health.run_health_checks(sql.on, [], None)
     assert json.loads(json.dumps(finding.as_dict()))["status"] == "failed"
+
+
+@pytest.mark.parametrize("module", ["probes", "metrics.urls", "progress.urls"])
+def test_no_probe_opens_a_transaction_on_a_second_database(module, monkeypatch):
+    monkeypatch.setitem(connections.settings, "second", connections.settings["default"] | {"ATOMIC_REQUESTS": True})
+    patterns = run_path(find_spec(f"django_dhara.{module}").origin)["urlpatterns"]
+    assert {BaseHandler().make_view_atomic(each.callback) is each.callback for each in patterns} == {True}

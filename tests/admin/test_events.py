@@ -246,3 +246,10 @@ def test_a_follower_names_the_task_that_triggered_it(client):
     ended = a_task(State.DEAD)
     task = a_task(parent_id=ended.pk, payload={"args": [], "kwargs": {}, "ended": str(ended.pk)})
     assert "Triggered by add(a=1)" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))
+
+
+def test_an_event_without_stored_arguments_is_shown_with_redaction(client, subscribed, settings):
+    publish(KEPT, name="secret")
+    Event.objects.update(payload=None)
+    settings.DHARA = {"REDACT": "tests.admin.test_events.redact"}
+    assert client.get(page_of("order.placed")).status_code == 200

@@ -144,7 +144,7 @@ class EventAdmin(DetailAdmin):
             "database": alias,
             "now": now,
             "problem": visible(subscriptions.problem),
-            "subscribers": [self._subscriber_row(path, site) for path in subscribers],
+            "subscribers": [self._subscriber_row(path, alias, site) for path in subscribers],
             "backend": format_name(backend),
             "is_kept": has_arguments,
             "form": ReplayForm(subscribers) if can_replay else None,
@@ -155,9 +155,9 @@ class EventAdmin(DetailAdmin):
             "entries": [*history.log_rows(Event, key, now)],
         }
 
-    def _subscriber_row(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
+    def _subscriber_row(self, path: str, alias: str, site: str | None) -> tuple[SafeString | str, str]:
         """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
-        url = links.with_query(links.admin_url(site, "task_changelist"), {"function": path}) if site else ""
+        url = links.task_list_url(site, alias, function=path)
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:

@@ -134,7 +134,7 @@ def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.Disp
     are hidden entirely.
     """
     functions = sorted({*event.tasks, *subscribers})
-    if redaction.is_redacting() and (not functions or event.size > MAX_ARGUMENTS_LENGTH):
+    if redaction.is_redacting() and (not functions or (event.size or 0) > MAX_ARGUMENTS_LENGTH):
         return redaction.DisplayedArguments("", is_hidden=True)
     return redaction.redact_event_arguments(functions, event.text or "")
 

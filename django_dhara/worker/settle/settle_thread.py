@@ -2,8 +2,8 @@
 
 The thread only runs statements. The control loop submits a job, continues with its own work, and processes the results
 when the job is done. Errors are raised in the control loop, as if it had run the statement itself. Without this thread,
-claiming and settling would alternate, so the worker and the database would each be idle half the time; see
-benchmarks/REASONS.md.
+claiming and settling would alternate, so the worker and the database would each be idle half the time. The thread
+costs one connection. W1 drains at 0.78 of its rate without it; see benchmarks/REASONS.md.
 """
 
 from __future__ import annotations
