@@ -22,7 +22,7 @@ from django.views.decorators.http import require_safe
 from django_dhara.access import gate
 from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
-from django_dhara.database.isolation import non_atomic_view
+from django_dhara.database.views import non_atomic_view
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.health import checks as health

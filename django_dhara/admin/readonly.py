@@ -22,7 +22,7 @@ from django_dhara.admin.links import with_query
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
 from django_dhara.admin.text import visible
-from django_dhara.database.schema import asks_to_migrate
+from django_dhara.database.views import asks_to_migrate
 from django_dhara.tasks import shards
 
 #: The timeout for the queries of a list page.

@@ -28,7 +28,7 @@ from django_dhara.api import (
 )
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import api
-from django_dhara.database.isolation import non_atomic_view
+from django_dhara.database.views import non_atomic_view
 
 __all__ = ["urlpatterns"]
 

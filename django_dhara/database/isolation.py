@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
-from django.db import OperationalError, connections, transaction
+from django.db import OperationalError
 
 from django_dhara.errors import IsolationError
 
@@ -27,10 +26,3 @@ def explain_isolation_errors() -> Iterator[None]:
             "unique task or dependency. This can happen at isolation levels stricter than READ COMMITTED. "
             "Please retry the whole transaction."
         ) from error
-
-
-def non_atomic_view(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Exempt a view from ATOMIC_REQUESTS on all databases. Django's decorator covers only one of them."""
-    for alias in connections:
-        view = transaction.non_atomic_requests(alias)(view)
-    return view

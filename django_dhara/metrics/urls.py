@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from django_dhara.access import gate
-from django_dhara.database.isolation import non_atomic_view
+from django_dhara.database.views import non_atomic_view
 from django_dhara.health import checks
 from django_dhara.metrics import shared
 from django_dhara.metrics.families import ProcessFamilies

@@ -6,7 +6,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.http import require_safe
 
-from django_dhara.database.isolation import non_atomic_view
+from django_dhara.database.views import non_atomic_view
 from django_dhara.progress.views import serve
 
 app_name = "dhara_progress"

@@ -18,7 +18,7 @@ from django.template.loader import render_to_string
 from django.utils import translation
 from django.utils.cache import add_never_cache_headers, patch_vary_headers
 
-from django_dhara.database.schema import asks_to_migrate
+from django_dhara.database.views import asks_to_migrate
 from django_dhara.progress.links import read_grant
 from django_dhara.progress.reports import Report
 

@@ -321,6 +321,12 @@ def test_the_servers_own_isolation_level_is_asked(tasks, atomic_function, monkey
     assert message.msg.startswith("default_transaction_isolation of the server of DATABASES['default']")
 
 
+def test_the_isolation_level_of_another_server_does_not_count(tasks, atomic_function, monkeypatch, settings):
+    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read"))
+    settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"DATABASE": "other"}}, "mail": {"BACKEND": BACKEND}}
+    assert list(checks.check_databases(databases=["default"])) == []
+
+
 def test_a_server_is_asked_only_on_request(tasks, monkeypatch):
     asked = []
     monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: asked.append(database) or SOUND)

@@ -687,7 +687,7 @@ def test_the_csrf_check_rejects_through_one_method(rf):
     "Django",
     "django.utils.cache.get_conditional_response django.utils.cache.set_response_etag django.utils.log.log_response "
     "django.utils.http.url_has_allowed_host_and_scheme django.utils.crypto.salted_hmac",
-    "admin/* api/* database/schema.py",
+    "admin/* api/* database/views.py",
 )
 def test_the_functions_for_responses(rf, caplog):
     """Views need ETags, error logs, safe redirects and signatures without the middleware that usually adds them."""

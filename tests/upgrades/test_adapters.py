@@ -39,6 +39,8 @@ def test_each_old_member_leads_to_a_member():
             for old, new in members.items():
                 if cls in instances:
                     assert hasattr(instances[cls], old), (path, old)
+                elif new.startswith("_moved."):
+                    assert callable(resolve_name(f"django_dhara.{new.removesuffix('()')}"))
                 else:
                     assert re.search(rf"\b{new}\b", inspect.getsource(cls)), (path, old)
 
