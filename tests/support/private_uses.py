@@ -50,7 +50,7 @@ DOCUMENTED_IMPORTS = r"""
     django\.contrib\.(admin|auth|postgres)\.\w+
     django\.contrib\.(admin\.exceptions|admin\.models|contenttypes\.models|postgres\.expressions|postgres\.fields)\.\w+
     django\.core\.(checks|exceptions|mail|signing)
-    django\.core\.(cache|checks|exceptions|paginator|serializers\.json|signals|signing)\.\w+
+    django\.core\.(cache|checks|exceptions|files|paginator|serializers\.json|signals|signing)\.\w+
     django\.core\.mail\.(Email\w+|backends\.((base|smtp)\.\w+|console|locmem))
     django\.core\.management(\.base)?\.(BaseCommand|CommandError|call_command)
     django\.db(\.backends\.signals|\.models|\.transaction)?\.\w+
