@@ -11,6 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.cache import add_never_cache_headers
 from django.utils.log import log_response
 from django.utils.translation import gettext as _
+from psycopg.errors import UndefinedTable
 
 from django_dhara.database.sql import is_not_migrated
 
@@ -28,7 +29,8 @@ def asks_to_migrate(view: Callable[Concatenate[HttpRequest, P], HttpResponse]) -
         try:
             return view(request, *args, **kwargs)
         except DatabaseError as error:
-            if not is_not_migrated(error):
+            is_projects_table = isinstance(error.__cause__, UndefinedTable) and "dhara_" not in str(error)
+            if is_projects_table or not is_not_migrated(error):
                 raise
             _roll_back_request()
             message = _("The database is not fully migrated. Run “manage.py migrate”.")

@@ -15,6 +15,7 @@ from typing import Any
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
+from django.db import DatabaseError
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
@@ -127,7 +128,7 @@ def _run_check(
     db.session.open()
     try:
         return list(check(subject))
-    except (psycopg.Error, Busy) as error:
+    except (psycopg.Error, Busy, DatabaseError) as error:
         name = f"{check.__module__.rpartition('.')[2]}.{check.__name__}"
         return [CHECK_FAILED.finding(f"{name}: {' '.join(str(error).split())}", examination=name)]
 

@@ -8,7 +8,7 @@ from typing import Protocol
 import psycopg
 
 from django_dhara.conf import Options
-from django_dhara.database.session import Busy, Disconnected, Session
+from django_dhara.database.session import Busy, Disconnected, Session, one_line
 from django_dhara.database.sql import Execute, is_not_migrated
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.waker import Waker
@@ -67,5 +67,5 @@ def _tick_if_due(service: Service, session: Session) -> None:
     except (Disconnected, Busy, psycopg.Error) as error:
         if isinstance(error, Disconnected) and error.is_shortage:
             service.on_shortage()
-        reason = "the database is not fully migrated; run `manage.py migrate`" if is_not_migrated(error) else error
+        reason = f"{one_line(error)}; run `manage.py migrate`" if is_not_migrated(error) else error
         log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=reason)

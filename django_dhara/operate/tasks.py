@@ -22,7 +22,6 @@ from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
-from django_dhara.operate import transitions
 from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
@@ -231,6 +230,8 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         ValueError: an argument is missing, unknown or not valid; see `check_arguments`.
     """
 
+    from django_dhara.operate import transitions
+
     cleaned_arguments = check_arguments(verb, arguments)
     if verb == "change_queue":
         cleaned_arguments["without"] = _backends_without_queue(str(cleaned_arguments["queue"]))
@@ -340,6 +341,7 @@ def _as_number(value: object) -> float:
 
 
 def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: str, wait: bool) -> Tally:
+    from django_dhara.operate import transitions
     from django_dhara.steps.repair import forget_failure
 
     with transaction.atomic(using=database):
@@ -352,6 +354,8 @@ def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: s
 
 
 def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
+
+    from django_dhara.operate import transitions
 
     return transitions.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
 

@@ -233,7 +233,7 @@ def totals(
 def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[str, Tally]:
     """Return the totals of a range by function, for a caller that has its own connection and time limit."""
     window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-    [tallies] = _read_tallies(execute, window, (("function",),)).values()
+    [tallies] = _read_tallies(execute, window, (("function",),), with_histograms=False).values()
     return {function: tally for (function,), tally in tallies.items()}
 
 
@@ -315,7 +315,7 @@ GROUP BY GROUPING SETS ({sets})
 
 
 def _read_tallies(
-    execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...]
+    execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...], *, with_histograms: bool = True
 ) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
     """Return one dictionary per grouping set. Each dictionary maps the set's column values to a `Tally`."""
     tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {
@@ -328,7 +328,7 @@ def _read_tallies(
     # Histograms cannot be grouped by worker, because `rollup` merges all workers' histograms for a minute into a single
     # worker's row.
     histogram_sets = tuple(grouping_set for grouping_set in sets if "worker_id" not in grouping_set)
-    if histogram_sets:
+    if histogram_sets and with_histograms:
         for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, histogram_sets, "code"):
             tally, (key, is_wait) = tallies[names][values], divmod(code, 2)
             (tally.wait if is_wait else tally.run)[key] = int(count)

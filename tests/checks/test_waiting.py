@@ -1,5 +1,6 @@
 """`check --database` and the doctor compare waiting tasks and schedules with the code that is about to be deployed."""
 
+import re
 from dataclasses import dataclass
 from enum import Enum
 from io import StringIO
@@ -367,7 +368,7 @@ def test_the_functions_of_another_codebase_can_be_left_out(settings):
 def test_older_tables_must_be_migrated_but_a_database_without_tables_passes():
     a_task(function="shop.tasks.gone")
     connection.cursor().execute("DELETE FROM django_migrations WHERE app = 'dhara' AND name > '0005'")
-    assert "migrate" in check()[0]
+    assert re.search(r"(?s)W024.*migrate", check()[0])  # an error would stop `migrate` itself
     connection.cursor().execute("DROP TABLE dhara_task")
     assert check() == []
 

@@ -75,6 +75,5 @@ for name in sys.argv[1:]:
     __import__(f"django_dhara.{name}")
     assert "django_dhara.models" not in sys.modules, name
 """
-    subprocess.run(
-        [sys.executable, "-c", code, *CAPABILITIES, "backend", "tasks", "testing", "run.context"], check=True, cwd=ROOT
-    )
+    others = ("backend", "contrib.celery", "operate.tasks", "run.context", "tasks", "testing")
+    subprocess.run([sys.executable, "-c", code, *CAPABILITIES, *others], check=True, cwd=ROOT)

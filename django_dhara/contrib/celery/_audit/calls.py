@@ -161,6 +161,7 @@ def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
         heads = (head for block in blocks for head in getattr(block, "items", getattr(block, "decorator_list", ())))
         calls: list[Any] = [getattr(head, "context_expr", head) for head in heads]
         aliases = [_argument(call, 0, "using") for call in calls if method_of(call) == "atomic"]
+        aliases += [None for decorator in calls if module.value(decorator) is transaction.atomic]
         names = [_text(module, alias) if alias else DEFAULT_DB_ALIAS for alias in aliases]
         if (all(names) or len(connections.settings) > 1) and len(names) >= len(blocks) and database not in names:
             difference = f"Unless this transaction is on {database!r}, the enqueue gives an AliasWarning."

@@ -52,7 +52,7 @@ def _check_logging() -> Iterator[CheckMessage]:
         yield Warning("Django mails the ADMINS about each task that fails.", hint=hint, id="dhara.W149")
     loggers: Any = (settings.LOGGING or {}).get("loggers", {})
     for logger in () if "django_dhara" in loggers else loggers:
-        if logger.split(".")[0] == "celery" and logger != "celery.task" and loggers[logger].get("handlers"):
+        if str(logger).split(".")[0] == "celery" and logger != "celery.task" and loggers[logger].get("handlers"):
             hint = f"Also add its handlers to 'django_dhara' and {name!r}. Their records have other texts and fields."
             yield Warning(f"A worker's own messages do not go to the logger {logger!r}.", hint=hint, id="dhara.W149")
 
