@@ -57,6 +57,9 @@ def install() -> None:
     register(check_project, "celery")  # a team that checks only that tag must not miss these
     register(check_databases, Tags.database)
     if _has_tasks_api():
+        from django_dhara.tasks import celery_checks
+
+        celery_checks.install()
         register(check_declared)
         import_module("django.tasks.checks" if django.VERSION >= (6, 0) else "django_tasks.checks")
 

@@ -16,6 +16,7 @@ shards.py        the shards of a sharded backend, and which of them has a task
 routing.py       chooses the shard of a new task
 instances.py     keeps the rows of one shard out of the tasks of another
 celery_hints.py  error messages that explain what to use instead of Celery's names
+celery_checks.py registers the checks of the Celery layer
 """
 
 from django_dhara.tasks.definition import Call, Task, task

@@ -8,7 +8,7 @@ from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any
 
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 
 from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _sending, _state, signals
 from django_dhara.contrib.celery._libraries import check_libraries
@@ -18,7 +18,7 @@ from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.settings import LIBRARY_PREFIXES, SUPPORTED_SETTINGS
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.schedules import find_timing_differences, running_entries
-from django_dhara.tasks import registry
+from django_dhara.tasks import celery_checks, registry
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
@@ -29,8 +29,7 @@ _KEEP_SERIALIZER = " While this setting is present, `check --deploy --tag celery
 
 
 def install() -> None:
-    register(check_celery, "celery")
-    register(check_source, "celery", deploy=True)
+    celery_checks.install()
 
 
 def check_source(**kwargs: Any) -> list[CheckMessage]:
@@ -46,7 +45,7 @@ def check_source(**kwargs: Any) -> list[CheckMessage]:
 
 def check_celery(**kwargs: Any) -> list[CheckMessage]:
     try:
-        registry.discover()
+        registry.discover_all()
         if not _loading.is_used():
             return []
         _lookup.get_backend()

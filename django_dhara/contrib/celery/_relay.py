@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from importlib import import_module
@@ -96,7 +97,14 @@ def import_views(**kwargs: Any) -> None:
         import_module(settings.ROOT_URLCONF)
 
 
+def _remove_null_handlers() -> None:
+    """Importing Celery itself adds these handlers. Without another handler, they would hide even a task's errors."""
+    for logger in map(logging.getLogger, ("celery", "celery.task")):
+        logger.handlers = [each for each in logger.handlers if each.name or not isinstance(each, logging.NullHandler)]
+
+
 def _on_process_started(**kwargs: Any) -> None:
+    _remove_null_handlers()
     for step in filter(is_supported_step, boot_steps()):
         step(None)
     signals.worker_process_init.send(None)

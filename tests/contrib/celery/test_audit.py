@@ -3,6 +3,7 @@
 import ast
 import logging
 import re
+import subprocess
 import sys
 from importlib import import_module
 from io import StringIO
@@ -424,3 +425,30 @@ def test_eager_mode_and_mail_to_the_admins_are_announced(app, settings, monkeypa
     for propagates in True, False:
         monkeypatch.setattr(logging.getLogger("django.tasks"), "propagate", propagates)
         assert mentions("ADMINS") == (propagates and django.VERSION >= (6, 0))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("line", "expected"), [("", ["no Celery app", "W102", "I101"]), ("1 / 0", ["E101", "by zero"])]
+)
+def test_the_checks_run_if_only_a_module_with_tasks_imports_the_layer(tmp_path, line, expected):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(
+        f"from {LAYER} import shared_task\n@shared_task(pydantic=True)\ndef a(): ...\n{line}"
+    )
+    settings = "TASKS = {'default': {'BACKEND': 'django_dhara.backend.DharaBackend'}}\n"
+    settings += "INSTALLED_APPS = ['django_dhara', 'shop']"
+    (tmp_path / "shop_settings.py").write_text(settings)
+    words = ["check", "--deploy", "--tag=celery", "--settings=shop_settings", f"--pythonpath={tmp_path}"]
+    output = subprocess.run(
+        [sys.executable, "-m", "django", *words], capture_output=True, text=True, check=False
+    ).stderr
+    assert [text for text in expected if text not in output] == [], output
+
+
+def test_celerys_null_handlers_do_not_hide_a_tasks_errors(app, monkeypatch):
+    logger, configured = logging.getLogger("celery.task"), logging.NullHandler()
+    configured.name = "null"
+    monkeypatch.setattr(logger, "handlers", [logging.NullHandler(), configured])
+    child_started.send(None)
+    assert logger.handlers == [configured]

@@ -41,6 +41,9 @@ def check_settings() -> Iterator[CheckMessage]:
     if any(app.conf.task_always_eager for app in _state.apps()):
         hint = "Turn it off in production. Some projects turn it on whenever they have no broker URL."
         yield Warning("With task_always_eager, tasks run in the caller, not in a worker.", hint=hint, id="dhara.W149")
+    if all(app.is_implicit for app in _state.declared.apps):
+        hint = "If the project has an app, import it in the project's __init__.py. There is no -A."
+        yield Warning("Django imports no Celery app, so its configuration is not used.", hint=hint, id="dhara.W149")
     yield from _check_logging()
 
 
@@ -108,10 +111,13 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
         "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
         "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
         (
-            "They are JSON, so subclasses of str, dict and list become plain values. NUL characters, NaN and infinity "
-            "are refused in arguments, and replaced in results. Long messages of exceptions are shortened."
+            "They are JSON, so subclasses of str, dict and list become plain values. NUL characters, lone surrogates, "
+            "NaN and infinity "
+            "are refused in arguments, and replaced in results. Clean what users send. "
+            "Long messages of exceptions are shortened."
         ),
         "Each worker replaces beat and needs its settings and environment, unless started with --no-schedule.",
+        "Workers add no handler to the root logger. Add one in LOGGING to see your tasks' INFO lines.",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
     )
     packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
