@@ -150,4 +150,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.part }} in database {{ $labels.database }} cannot be read for the metrics"
-          description: "A statement took longer than its limit, or failed: see the site's log. If migrations are missing, run `manage.py migrate`."
+          description: "A statement failed or timed out: see the site's log. If migrations are missing, run `manage.py migrate`."

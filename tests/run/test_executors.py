@@ -5,10 +5,12 @@ from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.run import async_executor
+from django_dhara.run import async_executor, process_executor
 from django_dhara.run.async_executor import BLOCKED_SECONDS, AsyncExecutor
 from django_dhara.run.process_executor import EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS, ProcessExecutor
+from django_dhara.worker.claim.suspects import Suspects
 from tests.support.runs import a_run
 
 
@@ -67,3 +69,30 @@ def test_only_a_function_that_does_not_await_is_reported_as_blocking_the_event_l
     with closing(asyncio.new_event_loop()) as executor._loop:
         executor._loop.time = clock
         assert executor._loop.run_until_complete(function()) == (run, pytest.approx(2 * BLOCKED_SECONDS, rel=0.25))
+
+
+def test_suspects_wait_for_no_more_extra_children_than_their_limit(processes):
+    suspects, runs = Suspects(2, processes), [a_run() for _ in range(3)]
+    assert all(map(suspects.isolate, runs))
+    assert (processes.extra_slots, suspects.take_stranded(), processes.take_back()) == (2, [], [])
+    assert suspects.take_back() == runs[::-1]
+
+
+def test_an_extra_child_that_becomes_ready_after_the_pool_was_closed_exits(processes, monkeypatch):
+    processes.start_extra_children(1)
+    processes.close()
+    monkeypatch.setattr(processes._suspects_changed, "wait", lambda seconds: pytest.fail("it waits for a suspect"))
+    assert (processes._serve_suspects(Mock(tasks=0)), processes.extra_slots) == (False, 0)
+
+
+def test_without_a_settings_module_there_are_no_children(processes, monkeypatch):
+    monkeypatch.setattr(process_executor, "settings", Mock(SETTINGS_MODULE=None))
+    assert not processes.submit_suspect(a_run())
+    with pytest.raises(ImproperlyConfigured, match="DJANGO_SETTINGS_MODULE"):
+        ProcessExecutor(1, Mock(), None, wake=Mock(), fail=pytest.fail)
+
+
+def test_a_batch_that_cannot_start_during_a_drain_is_handed_back(processes):
+    runs, child = [a_run(canceled=True, stopping=True), a_run(stopping=True)], Mock()
+    processes._serve_batch(child, runs)
+    assert ([run.outcome.verb for run in runs], child.mock_calls) == (["hand back"] * 2, [])

@@ -1,0 +1,93 @@
+"""The child's side of a child process. The test's own process plays the child, and calls its listener by hand."""
+
+import asyncio
+import signal
+import sys
+from asyncio import CancelledError
+from contextvars import copy_context
+from multiprocessing import Pipe
+from unittest.mock import Mock
+
+import pytest
+
+from django_dhara import task
+from django_dhara.errors import LeaseLost
+from django_dhara.run import execution, interrupts
+from django_dhara.run.child_main import Child
+from tests.support.polling import until
+from tests.support.runs import a_run
+
+CANCEL = ("state", True, False, False)
+callbacks = []
+
+
+@task
+async def wait_forever(*args, **kwargs):
+    asyncio.get_running_loop().call_soon(callbacks.pop())
+    await asyncio.Event().wait()
+
+
+@pytest.fixture
+def pipe():
+    parents_end, childs_end = Pipe()
+    with parents_end, childs_end:
+        yield parents_end, childs_end
+
+
+@pytest.fixture
+def child(pipe):
+    return Child(pipe[1])
+
+
+def call_coroutine(child):
+    run = a_run()
+    run.claim.function = wait_forever.module_path
+    return copy_context().run(execution.run_task, run, child._call_stoppable)
+
+
+def test_a_waiting_coroutine_shows_its_stack_and_can_be_canceled(child, pipe):
+    def interfere():
+        child._dispatch_message("stack", 7)
+        pipe[0].poll(30)
+        child._dispatch_message(*CANCEL)
+
+    callbacks[:] = [interfere]
+    assert call_coroutine(child).error.class_path.endswith("TaskCanceled")
+    kind, number, stack = pipe[0].recv()
+    assert (kind, number, "in wait_forever" in stack) == ("stack", 7, True)
+
+
+def test_a_coroutine_that_is_canceled_during_its_import_does_not_start(child):
+    callbacks[:] = [print]
+    child._dispatch_message(*CANCEL)
+    assert call_coroutine(child).error.class_path.endswith("TaskCanceled")
+    assert callbacks == [print]
+
+
+def test_a_checkpoint_waits_for_its_own_answer(child, pipe):
+    for number, is_accepted in (0, False), (1, True), (2, False):
+        child._dispatch_message("answer", number, is_accepted)
+    child.checkpoint(a_run(), "first")
+    with pytest.raises(LeaseLost):
+        child.checkpoint(a_run(), "second")
+    assert [pipe[0].recv(), pipe[0].recv()] == [("checkpoint", 1, "first"), ("checkpoint", 2, "second")]
+
+
+def call_from(module, function):
+    """Call the function with a frame that seems to belong to this module."""
+    return eval("function(sys._getframe())", {"__name__": module, "function": function, "sys": sys})
+
+
+@pytest.mark.parametrize(
+    ("module", "error"), [("shop", CancelledError), ("psycopg.waiting", interrupts.QueryInterrupted)]
+)
+def test_a_cancellation_is_repeated_until_it_is_safe_and_then_raised_once(monkeypatch, module, error):
+    monkeypatch.setattr(signal, "pthread_kill", send := Mock())
+    monkeypatch.setattr(interrupts, "MAX_POSTPONED_SECONDS", 600)
+    canceler = interrupts.Canceler(lambda run: True)
+    canceler.cancel(a_run())
+    call_from("django.db.transaction", canceler.on_signal)
+    until(lambda: send.call_count == 2)
+    with pytest.raises(error):
+        call_from(module, canceler.on_signal)
+    canceler.on_signal(None)
