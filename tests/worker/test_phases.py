@@ -16,7 +16,7 @@ from django_dhara.worker.runs import NEXT_PHASES, WITH_LEASE, WITH_SLOT, Claimed
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 
-EVENTS = ("start", "finish", "collect", "check", "lose", "suspend", "resume", "release", "settle")
+EVENTS = ("import", "start", "finish", "collect", "check", "lose", "suspend", "resume", "release", "settle")
 
 
 class ManualExecutor(PlainExecutor):
@@ -29,6 +29,7 @@ def runs(monkeypatch):
     monkeypatch.setattr("django_dhara.worker.dispatcher.ThreadExecutor", ManualExecutor)
     monkeypatch.setattr(stacks, "run_in_thread", lambda call: call())
     monkeypatch.setattr(execution, "time_out", lambda run, place: (Failed(None, 0), TimeoutError()))
+    monkeypatch.setattr(execution, "interrupt", lambda run: Failed(None, 0))
     backend, waker = task_backends["default"], Mock(handles_signals=False, is_asleep=False, wake=lambda: None)
     with closing(ClaimedRuns(WORKER, backend, backend.settings, Mock(), waker=waker, fail=pytest.fail)) as runs:
         yield runs
@@ -36,9 +37,11 @@ def runs(monkeypatch):
 
 def happen(runs, run, event, written):
     match event:
-        case "start" if runs.dispatcher._plain.take_back():
+        case "import":  # a function that turns out to be `async def` waits again, for the event loop
             run.picked = 0.0
-        case "finish" if run.picked is not None and run.outcome is None:
+        case "start" if runs.dispatcher._plain.take_back():
+            run.picked = run.started = 0.0
+        case "finish" if run.started is not None and run.outcome is None:
             run.outcome = Completed("null")
             runs._on_ended(run)
         case "collect" | "suspend" | "resume" | "release":
