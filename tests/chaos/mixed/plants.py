@@ -66,7 +66,7 @@ def _cancels_have_no_followers():
 
 @plant("checkpoints commit at once", "checkpoint")
 def _checkpoints_commit_at_once():
-    _module("run.checkpoints")._connections_in_transaction = list
+    _module("checkpoints")._connections_in_transaction = list
 
 
 @plant("run_now is forgotten", "wake")
@@ -87,7 +87,7 @@ def _time_zones_lose_their_names():
 
 @plant("sessions are not reset", "session")
 def _sessions_are_not_reset():
-    spares = _module("run.spare_connections")
+    spares = _module("database.spare_connections")
     start_reset = spares._start_reset
 
     def sends_nothing(session):
@@ -104,7 +104,7 @@ def _steps_are_not_atomic():
 
 @plant("failures are not replayed", "fallback")
 def _failures_are_not_replayed():
-    _module("run.step_failures").Failures._store = lambda *arguments: None
+    _module("steps.running.step_failures").Failures._store = lambda *arguments: None
 
 
 @plant("messages wake no task", "left")
@@ -114,7 +114,7 @@ def _messages_wake_no_task():
 
 @plant("full workers do not drain", "memory")
 def _full_workers_do_not_drain():
-    limit = _module("worker.memory_limits").MemoryLimit
+    limit = _module("health.memory_limits").MemoryLimit
     tick = limit.tick
 
     def exits_at_once(self, execute):
