@@ -398,7 +398,9 @@ def a_step_is_not_published(s, wrong):
 
 @breaks(celery.a_step_that_raises_sends_task_failure)
 def a_failure_is_not_sent(s, wrong):
-    s.add("a", celery.celery_step, does="dies").die("a").event("celery failure", id="b" if wrong else "a")
+    s.add("a", celery.celery_step, does="dies").start("a")
+    s.event("end", id="a", lease=1, ok=False, error="Planned", message="", is_outage=False)
+    s.event("celery failure", id="b" if wrong else "a")
 
 
 @breaks(celery.a_stopped_chain_does_not_go_on)

@@ -132,12 +132,10 @@ def a_later_step_is_published_before_its_first_run(e):
 @rule("celery")
 def a_step_that_raises_sends_task_failure(e):
     reported = {each["id"] for each in e.of("celery failure")}
-    for life in e.lives_of(celery_step):
-        has_raised = life.kwargs.get("does") == "dies" and any(
-            (end.state, end.lease) == ("DEAD", 1) for end in life.ends
-        )
-        if has_raised and life.id not in reported:
-            yield f"task {life.id} has died without task_failure", life
+    steps = {life.id for life in e.lives_of(celery_step)}
+    for each in e.of("end"):
+        if each.get("error") == Planned.__name__ and each["id"] in steps and each["id"] not in reported:
+            yield f"task {each['id']} has raised an exception without task_failure", each
 
 
 @occurrence("Celery errbacks called", 1)
