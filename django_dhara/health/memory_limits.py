@@ -36,7 +36,7 @@ class MemoryLimit:
         elif used <= self._limit * MEGABYTE:
             self.due_at = monotonic() + CHECK_SECONDS
             return
-        elif _has_had_tasks(worker):
+        elif worker.has_had_tasks:
             log_lines.MEMORY_LIMIT.log(worker=worker.registration.name, used=used // MEGABYTE, limit=self._limit)
             worker.stop()
         else:  # a clean exit would hide that each new worker stops again at once
@@ -51,11 +51,6 @@ class MemoryLimit:
 
     def finish(self, execute: Execute) -> None:
         """Do nothing."""
-
-
-def _has_had_tasks(worker: Worker) -> bool:
-    state = worker.get_state()
-    return bool(state.totals) or any(state.load)
 
 
 def child_limits(options: Options) -> dict[str, Any]:

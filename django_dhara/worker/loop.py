@@ -400,6 +400,10 @@ class Worker:
         return self._drain.signals > 0
 
     @property
+    def has_had_tasks(self) -> bool:
+        return self._runs.total > 0
+
+    @property
     def children(self) -> list[int]:
         return self._runs.dispatcher.children
 

@@ -86,6 +86,8 @@ class ClaimedRuns:
     ) -> None:
         self._run_arguments, self._waker = (worker, type(backend), backend.alias, options, reporter), waker
         self._phases: dict[Run, Phase] = {}
+        #: How many runs have ever entered the table.
+        self.total = 0
         #: The outcomes and exceptions of the ENDED runs.
         self.endings = Endings()
         self._exceptions: dict[Run, HeldException] = {}
@@ -128,6 +130,7 @@ class ClaimedRuns:
         on_begin, now = self._lease_backup.add, monotonic()
         runs = [Run(claim, *self._run_arguments, lease_ends, on_begin, now) for claim in claims]
         self._phases |= dict.fromkeys(runs, Phase.ACTIVE)
+        self.total += len(runs)
         self.dispatcher.add(runs)
         if self.dispatcher.can_block_interpreter:
             self._lease_backup.start()

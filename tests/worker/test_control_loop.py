@@ -1,6 +1,7 @@
 """How the control loop handles an outage and a shutdown."""
 
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from math import inf
 from unittest.mock import Mock
@@ -10,8 +11,11 @@ from psycopg import errors
 
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
-from django_dhara.lifecycle import QueueSelection
+from django_dhara.health.memory_limits import MemoryLimit
+from django_dhara.lifecycle import QueueSelection, SettleResult
+from django_dhara.states import State
 from django_dhara.worker import Worker, loop
+from tests.support.runs import a_run
 
 
 @pytest.fixture
@@ -66,3 +70,15 @@ def test_a_duty_runs_and_wakes_the_loop_only_if_it_has_what_it_needs(worker, is_
     worker._leases = Mock(is_late=is_late, due_at=0, renew=lambda execute: calls.append("renew"))
     worker._iterate()
     assert (calls, worker._next_due_at()) == (ticks.split(), due_at)
+
+
+def test_a_full_worker_exits_cleanly_even_if_it_has_handed_back_all_its_tasks(worker, monkeypatch):
+    """The children that it has started for suspects still use memory."""
+    monkeypatch.setattr("django_dhara.health.memory.resident", lambda children: 10**9)
+    monkeypatch.setattr(worker._runs.dispatcher, "start", Mock())
+    worker.options = replace(worker.options, max_memory_mb=100)
+    worker._runs.take([a_run().claim], inf)
+    worker._runs.release()
+    worker._settler._on_results(worker._runs.runs, [SettleResult(State.PENDING)])
+    MemoryLimit(worker).tick(Mock())
+    assert (worker.exit_code, worker.get_state().is_draining) == (0, True)
