@@ -8,7 +8,8 @@ runs have started, even if the child is stuck or dead.
 The child sends each outcome immediately, so that a later crash cannot lose it. But during a batch, the worker does not
 wait on that connection. It waits on the gate, through which the child wakes it when there is something to do.
 
-Without batches, the four processes of W19 reach 0.88 of their rate; see benchmarks/REASONS.md.
+Without batches, the four processes of W19 reach 0.88 of their rate, with an uncertainty of 0.13; see
+benchmarks/REASONS.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ is still running after CANCEL_SECONDS. If a child crashes, only the task that it
 
 The pool has PROCESSES regular children, which run synchronous functions. It starts *extra* children for suspects (tasks
 that may have killed a worker) that would otherwise run in the worker's own process. These run coroutines too, and exit
-when they have been idle for a while.
+when they have not been needed for a while.
 """
 
 from __future__ import annotations

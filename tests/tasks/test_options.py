@@ -241,9 +241,9 @@ def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
         """The first call ends at about the moment of its timeout. The second gives a late signal time to arrive."""
         for _ in range(200):
             with suppress(SoftTimeout):
-                interrupts.call(0.0005, lambda: time.sleep(0.0004))
+                interrupts.call_with_soft_timeout(0.0005, lambda: time.sleep(0.0004))
             interrupts.raise_if_due()
-            interrupts.call(60, lambda: time.sleep(0.0002))
+            interrupts.call_with_soft_timeout(60, lambda: time.sleep(0.0002))
 
     with ThreadPoolExecutor() as pool:
         beside = pool.submit(race)
@@ -271,7 +271,7 @@ def test_a_soft_timeout_is_not_swallowed_by_logging():
         time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
-        interrupts.call(0.01, log_and_wait)
+        interrupts.call_with_soft_timeout(0.01, log_and_wait)
 
 
 @pytest.mark.parametrize("module", ["logging_app.tasks", "psycopg_jobs", "importlib_extras.tasks"])
@@ -280,7 +280,7 @@ def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(mod
         time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
-        interrupts.call(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
+        interrupts.call_with_soft_timeout(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
 
 
 def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypatch):
