@@ -1,7 +1,7 @@
-"""Stores run details that have no database column: the key order of the result and the `args` of the exception.
+"""Stores run details that have no database column: a "note".
 
-Together, these details are called a "note". The note is added to the run's progress data, and the worker saves that
-data just before it saves the outcome. Most runs do not need a note.
+A note has the key order of the result, the `args` of the exception, and whether `task_failure` was sent. It is added to
+the run's progress data, which the worker saves just before it saves the outcome. Most runs do not need a note.
 """
 
 from __future__ import annotations
@@ -29,7 +29,13 @@ def save_note(context: Context, **note: Any) -> None:
     progress = json.loads(get_run(context).last_progress or "{}")
     if isinstance(progress, dict):
         with suppress(PayloadError, SoftTimeout):
-            context.progress(progress | {_KEY: {"attempt": context.attempt, **note}})
+            context.progress(progress | {_KEY: {**progress.get(_KEY, {}), "attempt": context.attempt, **note}})
+
+
+def replace_progress(context: Context, progress: dict[str, Any]) -> None:
+    """Report progress, and keep the run's note."""
+    previous = json.loads(get_run(context).last_progress or "{}")
+    context.progress(progress | {_KEY: previous[_KEY]} if isinstance(previous, dict) and _KEY in previous else progress)
 
 
 def get_note(result: TaskResult) -> dict[str, Any]:

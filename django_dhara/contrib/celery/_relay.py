@@ -17,7 +17,6 @@ from django_dhara.contrib.celery import (
     _loading,
     _lookup,
     _metadata,
-    _notes,
     _options,
     _state,
     _status,
@@ -143,10 +142,10 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
 def _on_task_dead(task_result: TaskResult, **named: Any) -> None:
     """Send `task_failure` if the run could not, because it was killed, lost or overdue, or never got its arguments."""
     task = _state.declared.tasks.get(task_result.task.module_path)
-    if task is None or not _status.was_ended_by_worker(task_result):
+    if task is None or not task_result.errors or not signals.task_failure.has_listeners(task):
         return
     stored_result = _lookup.get_backend(task_result.backend).get_result(task_result.id)
-    if not _notes.get_note(stored_result).get("reported"):
+    if _status.is_unreported_failure(stored_result):
         error = _status.rebuild_exception(task_result)
         error = WorkerLost(*error.args) if isinstance(error, ChildDied) else error
         args, kwargs = _arguments.decode_from_result(stored_result)

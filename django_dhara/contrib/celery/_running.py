@@ -73,10 +73,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
         try:
             return _outcome(task, request, state, value, get_arguments)
         except Exception as error:
-            note = {} if isinstance(error, (Cancel, Snooze)) else _status.build_error_note(error) or {}
-            if state == states.FAILURE and isinstance(error, _status.WORKER_ERRORS):
-                note["reported"] = True
-            if note:
+            if not isinstance(error, (Cancel, Snooze)) and (note := _status.build_error_note(error)):
                 _notes.save_note(context, **note)
             raise
 
@@ -330,6 +327,8 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
     # If the worker has given up on the run, it sends the signal itself.
     if not (request.dhara and _notes.get_run(request.dhara).abandoned):
         signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
+        if request.dhara and signals.task_failure.has_listeners(task):
+            _notes.save_note(request.dhara, reported=True)
     return states.FAILURE
 
 

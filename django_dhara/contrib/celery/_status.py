@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
-from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
+from django_dhara.contrib.celery.exceptions import Reject, TaskError, TaskRevokedError
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 #: The `reason` stored on a task that was canceled because its function raised `Ignore`.
 IGNORED_REASON = "The function raised Ignore."
-#: The errors with which a worker itself can end a task. If the function raises one, its note says "reported".
+#: The errors with which a worker itself can end a task.
 WORKER_ERRORS = (ChildDied, Discard, PayloadError, SystemExit, TaskInterrupted, TaskTimeout, WorkerLost)
 
 
@@ -112,9 +112,13 @@ def rebuild_exception(result: TaskResult) -> Exception:
     return TaskError(f"{class_name}: {message}")
 
 
-def was_ended_by_worker(result: TaskResult) -> bool:
-    cls = _find_imported_object(result.errors[-1].exception_class_path) if result.errors else None
-    return isinstance(cls, type) and issubclass(cls, WORKER_ERRORS)
+def is_unreported_failure(result: TaskResult) -> bool:
+    """Return whether `task_failure` has yet to be sent for a dead task."""
+    cls = _find_imported_object(result.errors[-1].exception_class_path)
+    bases = cls.__mro__ if isinstance(cls, type) else ()
+    if not isinstance(result.progress, dict | None):  # the run had no room for a note
+        return any(base in WORKER_ERRORS for base in bases)
+    return Reject not in bases and not _notes.get_note(result).get("reported")
 
 
 def _find_imported_object(path: str) -> Any:

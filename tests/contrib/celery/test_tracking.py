@@ -7,12 +7,15 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
+from django.db import OperationalError
 
 from django_dhara import Snooze, task
 from django_dhara.contrib.celery import _status, chord, signals
 from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery.exceptions import Reject
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.operate.tasks import change
+from django_dhara.run import execution
 from django_dhara.testing import fire, run_all
 from tests.app.models import Parcel
 
@@ -216,3 +219,44 @@ def test_only_the_failure_of_a_celery_task_is_announced(app, db):
     leave.enqueue()
     run_all()
     assert seen == ["TaskError('SystemExit: 1')"]
+
+
+@pytest.mark.parametrize("place", ["_read_results", "_execute_plain"])
+def test_a_step_that_fails_before_its_function_is_called_has_failed(heard, echo, monkeypatch, place):
+    result = (echo.s(1) | echo.s()).delay()
+    original = getattr(execution, place)
+
+    def lose_the_database(run):
+        if run.inputs:
+            raise OperationalError("the connection is lost")
+        return original(run)
+
+    monkeypatch.setattr(execution, place, lose_the_database)
+    run_all()
+    assert (result.state, heard[result.id]) == ("FAILURE", ["failure"])
+
+
+def test_a_failure_is_sent_once_if_the_process_ends_in_a_later_hook(app, heard, fail):
+    signals.task_postrun.connect(lambda **named: sys.exit(1))
+    result = fail.delay()
+    run_all()
+    assert heard == {result.id: [*STARTED, "failure"]}
+
+
+def test_a_state_that_a_receiver_reports_does_not_repeat_the_failure_or_lose_its_details(app, heard):
+    signals.task_postrun.connect(lambda task, **named: task.update_state(state="DONE"))
+    result = app.task(lambda: {}["key"]).delay()
+    run_all()
+    assert (heard[result.id], result.result.args) == ([*STARTED, "failure"], ("key",))
+
+
+def test_a_failure_is_sent_once_if_the_progress_has_no_room_for_a_note(app, heard):
+    result = app.task(bind=True)(lambda self: self.request.dhara.progress(0.5) or 1 / 0).delay()
+    run_all()
+    assert heard == {result.id: [*STARTED, "failure"]}
+
+
+def test_a_rejected_task_has_not_failed(app, heard):
+    result = app.task(name="reject")(lambda: mock.Mock(side_effect=Reject("spam"))()).delay()
+    run_all()
+    assert heard == {result.id: STARTED}

@@ -14,6 +14,7 @@ from django_dhara import tasks
 from django_dhara.contrib.celery import (
     _loading,
     _native,
+    _notes,
     _order,
     _retries,
     _running,
@@ -299,7 +300,7 @@ class Task:
         if self.request.dhara is not None:
             progress = {"state": state, "meta": _values.encode(meta, "meta")}
             order = _order.build_note(progress["meta"])
-            self.request.dhara.progress(progress | {"order": order} if order else progress)
+            _notes.replace_progress(self.request.dhara, progress | {"order": order} if order else progress)
 
     # ------------------------------------------------------------------------------------------------------------ hooks
 
