@@ -19,10 +19,10 @@ class Migration(migrations.Migration):
                 ('id', models.BigAutoField(primary_key=True, serialize=False)),
                 ('app', models.CharField()),
                 ('name', models.CharField()),
-                ('digest', models.CharField(db_default='', help_text='Of its syntax tree; empty: its file was never seen.')),
-                ('file_may_go', models.BooleanField(db_default=False, help_text='It was squashed, or somebody said that it may.')),
+                ('digest', models.CharField(db_default='', help_text="A hash of the migration's syntax tree. Empty if the migration file was never found.")),
+                ('file_may_go', models.BooleanField(db_default=False, help_text='Whether the migration file may be deleted, because it was squashed or its removal was accepted.')),
                 ('recorded_at', models.DateTimeField(db_default=django.db.models.functions.datetime.Now())),
-                ('accepted_at', models.DateTimeField(help_text='When somebody last said that a change is fine.', null=True)),
+                ('accepted_at', models.DateTimeField(help_text='When a user last accepted a change to the migration.', null=True)),
             ],
             options={
                 'db_table': 'dhara_migration',

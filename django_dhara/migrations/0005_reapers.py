@@ -17,7 +17,7 @@ class Migration(migrations.Migration):
             fields=[
                 ('backend', models.CharField(primary_key=True, serialize=False)),
                 ('seen_at', models.DateTimeField()),
-                ('grace_until', models.DateTimeField(help_text='Nothing is rescued before this time.')),
+                ('grace_until', models.DateTimeField(help_text='No tasks are rescued before this time, which gives workers time to renew their leases.')),
             ],
             options={
                 'db_table': 'dhara_reaper',

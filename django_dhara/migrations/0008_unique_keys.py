@@ -16,9 +16,9 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name='UniqueKey',
             fields=[
-                ('key', models.BinaryField(help_text='A hash of the function and of chosen arguments.', primary_key=True, serialize=False)),
+                ('key', models.BinaryField(help_text='A hash of the function and the arguments that make the task unique.', primary_key=True, serialize=False)),
                 ('task_id', models.UUIDField()),
-                ('patience', models.FloatField(help_text='Seconds past its time until another task may take the key.')),
+                ('patience', models.FloatField(help_text='How long the task may be overdue, in seconds, before a new task can take over its key.')),
                 ('expires_at', models.DateTimeField()),
             ],
             options={

@@ -14,22 +14,22 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name='task',
             name='awaits',
-            field=models.CharField(help_text='The `when` of a task after others, until it is released.', null=True),
+            field=models.CharField(help_text='For a task that waits for other tasks, its `when` condition. Cleared once the condition is met.', null=True),
         ),
         migrations.AddField(
             model_name='task',
             name='expires_at',
-            field=models.DateTimeField(help_text='It is canceled if it has not started by then.', null=True),
+            field=models.DateTimeField(help_text='The task is canceled if it has not started by this time.', null=True),
         ),
         migrations.AddField(
             model_name='task',
             name='line',
-            field=models.CharField(help_text='The keys of its limits; see `limiting/lines.py`.', null=True),
+            field=models.CharField(help_text="The task's limit keys, each followed by a newline. See `limits/keys.py`.", null=True),
         ),
         migrations.AddField(
             model_name='task',
             name='reason',
-            field=models.CharField(help_text='Why it was canceled, unless somebody asked for that.', null=True),
+            field=models.CharField(help_text='Why the task was canceled automatically. Null if a user canceled it.', null=True),
         ),
         migrations.SeparateDatabaseAndState(state_operations=[
             migrations.AlterField(

@@ -14,6 +14,6 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name='schedule',
             name='by_api',
-            field=models.BooleanField(help_text='For PROGRAM: the HTTP API made it. Empty: not known.', null=True),
+            field=models.BooleanField(help_text='Whether a PROGRAM schedule was created through the HTTP API. Null if unknown.', null=True),
         ),
     ]

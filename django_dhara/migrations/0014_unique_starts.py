@@ -19,7 +19,7 @@ class Migration(migrations.Migration):
             fields=[
                 ('key', models.BinaryField(primary_key=True, serialize=False)),
                 ('task_id', models.UUIDField()),
-                ('enqueued_at', models.DateTimeField(help_text='Of that task, which may have been pruned since.')),
+                ('enqueued_at', models.DateTimeField(help_text="When the task was enqueued. This is a copy, because the task's row may be pruned.")),
                 ('kept_until', models.DateTimeField()),
             ],
             options={

@@ -193,18 +193,19 @@ def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, datab
     assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
 
 
-def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path):
+@pytest.mark.parametrize(("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.previous(), 22)])
+def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path, commit, count):
     """Whichever version has applied them, the other one finds nothing changed."""
     released = tmp_path / "released"
     try:
-        versions.files_of(RELEASED, released)
+        versions.files_of(commit, released)
     except versions.NoHistory as error:
         pytest.skip(f"needs the history of the repository: {error}")
     old = {"PYTHONPATH": f"{garden.folder}{os.pathsep}{released}"}
     digests = "SELECT name, digest FROM dhara_migration WHERE app = 'dhara' ORDER BY name"
     garden.run(**old)
     before = database.rows(digests)
-    assert len(before) == 4
+    assert len(before) == count
     garden.run()
     after = database.rows(digests)
     assert after[: len(before)] == before
