@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -75,7 +76,7 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
         if not isinstance(task, Task):
             raise TypeError(f"{task.module_path} cannot wait for other tasks: decorate it with django_dhara.task.")
         copies[key] = task.using(after=[task.after, upstreams] if task.after and upstreams else upstreams, when=when)
-    return [Call(copies[id(call.task)], call.args, call.kwargs) for call in calls]
+    return [replace(call, task=copies[id(call.task)]) for call in calls]
 
 
 def to_task_id(task: object) -> UUID:

@@ -7,7 +7,7 @@ import pytest
 from django.db import IntegrityError, transaction
 from django.db.models import F
 
-from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, revive, task
+from django_dhara import Call, Flow, Unique, batch, cancel, chain, enqueue_many, revive, task
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.errors import LeaseLost, NotCommitted, TaskCanceled, TaskFailed
 from django_dhara.flows import advance, links, sweep
@@ -442,3 +442,8 @@ def test_invalid_flow_arguments_raise_helpful_errors_and_enqueue_nothing(mistake
 def test_a_wait_before_the_commit_is_refused():
     with pytest.raises(NotCommitted, match="after the atomic"):
         echo.enqueue().wait()
+
+
+def test_a_call_keeps_its_private_part_when_it_gets_upstreams(db):
+    [result] = enqueue_many([Call(echo, private="the body")], after=echo.enqueue())
+    assert Task.objects.get(id=result.id).payload["private"] == "the body"
