@@ -13,11 +13,14 @@ from django_dhara.database.sql import Execute, is_not_migrated
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.waker import Waker
 
+#: The pause after a database error.
+RETRY_SECONDS = 1.0
+
 
 class Service(Protocol):
     """Maintenance that a process runs periodically."""
 
-    #: When to call `tick` next, by the monotonic clock.
+    #: When to call `tick` next, by the monotonic clock. Only the service changes this.
     due_at: float
     #: Whether the service has upcoming work that a `--burst` worker must wait for before it exits.
     is_waiting: bool
@@ -42,25 +45,25 @@ def run_services(services: list[Service], options: Options, name: str) -> int:
         The exit code.
     """
     session = Session(options.database, name, deadline_seconds=options.deadline_seconds)
-    waker, is_stopping = Waker(), [False]
+    waker, is_stopping, retry_at = Waker(), [False], 0.0
 
     def stop() -> None:
         is_stopping[0] = True
         session.hurry()
 
+    def next_due_at() -> float:
+        return 0.0 if is_stopping[0] else max(min(service.due_at for service in services), retry_at)
+
     with waker.on_signals(stop):
         while not is_stopping[0]:
-            for service in services:
-                _tick_if_due(service, session)
-            waker.sleep_until(lambda: 0.0 if is_stopping[0] else min(service.due_at for service in services))
+            results = [_try_tick(service, session) for service in services if service.due_at <= monotonic()]
+            retry_at = 0.0 if all(results) else monotonic() + RETRY_SECONDS
+            waker.sleep_until(next_due_at)
     session.close()
     return 0
 
 
-def _tick_if_due(service: Service, session: Session) -> None:
-    if service.due_at > monotonic():
-        return
-    service.due_at = monotonic() + 1.0
+def _try_tick(service: Service, session: Session) -> bool:
     try:
         session.open()
         service.tick(session.execute)
@@ -69,3 +72,5 @@ def _tick_if_due(service: Service, session: Session) -> None:
             service.on_shortage()
         reason = f"{one_line(error)}; run `manage.py migrate`" if is_not_migrated(error) else error
         log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=reason)
+        return False
+    return True

@@ -142,20 +142,9 @@ class Worker:
     @cached_property
     def _duties(self) -> list[Duty]:
         """Everything that the loop does, sorted by its needs and then by urgency. Duties finish in this order too."""
-        session, execute, runs, settler, claims = (
-            self._session,
-            self._session.execute,
-            self._runs,
-            self._settler,
-            self._claims,
-        )
-        reports, logs, commands, releaser, drain = (
-            self._reports,
-            self._reports.logs,
-            self._commands,
-            self._releaser,
-            self._drain,
-        )
+        session, execute = self._session, self._session.execute
+        runs, claims, settler, releaser = self._runs, self._claims, self._settler, self._releaser
+        reports, logs, commands, drain = self._reports, self._reports.logs, self._commands, self._drain
         local, urgent, other = (partial(Duty, needs) for needs in Needs)
         collect_settled = partial(self._call_and_log_errors, settler.process_finished_job)
         requeue = partial(settler.requeue_unconfirmed_claims, execute)
@@ -302,16 +291,23 @@ class Worker:
         self.registration.update_memory(self._session.execute, self.children)
 
     def _duty_for(self, service: Service) -> Duty:
+        retry_at = 0.0
+
+        def due_at() -> float:
+            return max(service.due_at, retry_at)
+
         def tick() -> None:
-            if service.due_at <= monotonic():
-                service.due_at = monotonic() + BUSY_SECONDS  # in case it fails
+            nonlocal retry_at
+            if due_at() <= monotonic():
+                retry_at = monotonic() + BUSY_SECONDS  # in case it fails
                 service.tick(self._session.execute)
+                retry_at = 0.0
 
         def finish(execute: Execute) -> None:
             if self._drain.signals < 2:
                 service.finish(execute)
 
-        return Duty(Needs.FRESH_LEASES, tick, lambda: service.due_at, finish)
+        return Duty(Needs.FRESH_LEASES, tick, due_at, finish)
 
     def _check_burst(self) -> None:
         if self._burst is None or self._claims.rechecks_left or self._releaser.is_waiting:

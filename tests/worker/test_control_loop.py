@@ -82,3 +82,16 @@ def test_a_full_worker_exits_cleanly_even_if_it_has_handed_back_all_its_tasks(wo
     worker._settler._on_results(worker._runs.runs, [SettleResult(State.PENDING)])
     MemoryLimit(worker).tick(Mock())
     assert (worker.exit_code, worker.get_state().is_draining) == (0, True)
+
+
+def test_a_service_that_has_failed_is_tried_again_after_a_pause(worker, monkeypatch):
+    service = Mock(due_at=1.0, tick=Mock(side_effect=[errors.UndefinedTable, None]))
+    duty = worker._duty_for(service)
+    monkeypatch.setattr(loop, "monotonic", lambda: 5.0)
+    with pytest.raises(errors.UndefinedTable):
+        duty.tick()
+    duty.tick()
+    assert (service.tick.call_count, service.due_at, duty.due_at()) == (1, 1.0, 5.0 + loop.BUSY_SECONDS)
+    monkeypatch.setattr(loop, "monotonic", lambda: 6.0)
+    duty.tick()
+    assert (service.tick.call_count, duty.due_at()) == (2, 1.0)

@@ -67,11 +67,8 @@ class Releaser(SettleListener):
         run_on_signal_thread: Callable[..., None],
     ) -> None:
         self._worker, self._options, self._coordinator = worker, options, coordinator
-        self._backend, self._recorder, self._run_on_signal_thread = (
-            coordinator.wanted.backend,
-            recorder,
-            run_on_signal_thread,
-        )
+        self._backend = coordinator.wanted.backend
+        self._recorder, self._run_on_signal_thread = recorder, run_on_signal_thread
         self._advance = Advance()
         #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
         self._thread_results: deque[tuple[list[UUID], Advance]] = deque()
