@@ -16,7 +16,7 @@ from django import db
 
 from django_dhara import signals
 from django_dhara.contrib.celery import _arguments, _lookup, _sending, _state
-from django_dhara.contrib.celery._warnings import warn
+from django_dhara.contrib.celery._unmapped import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import DharaError
 from django_dhara.states import EXPIRED

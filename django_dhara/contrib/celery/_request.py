@@ -5,8 +5,7 @@ from __future__ import annotations
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
-from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute
-from django_dhara.contrib.celery._warnings import warn
+from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 if TYPE_CHECKING:

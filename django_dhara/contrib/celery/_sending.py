@@ -12,8 +12,7 @@ from django.db import connections
 
 from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _publishing, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._unmapped import REMEDIES
-from django_dhara.contrib.celery._warnings import warn
+from django_dhara.contrib.celery._unmapped import REMEDIES, warn
 from django_dhara.contrib.celery.result import AsyncResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.errors import ArgumentsError

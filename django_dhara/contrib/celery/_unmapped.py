@@ -1,10 +1,17 @@
-"""Celery features that are not supported, and what to use instead."""
+"""Errors and warnings for Celery features that are not supported or that differ, with what to use instead.
+
+The warnings cover differences that system checks cannot detect, because they depend on how a task is called.
+"""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 from functools import lru_cache, wraps
+from inspect import currentframe
+from itertools import count
+from pathlib import Path
 from typing import Any, Never, TypeVar, cast
 
 from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS
@@ -50,6 +57,7 @@ _REMEDIES = {
 REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
 #: This sentence is included in errors about missing Celery features, so that users can search for it.
 UNSUPPORTED = "This part of Celery is not supported."
+_PACKAGE = str(Path(__file__).parent)
 
 
 def raise_unsupported(name: str) -> Never:
@@ -112,3 +120,20 @@ def format_advice(name: str, remedy: str | None, valid_names: Iterable[str]) -> 
 def _did_you_mean(name: str, valid_names: tuple[str, ...]) -> str:
     candidates = [candidate for candidate in valid_names if candidate != name and not candidate.startswith("_")]
     return "".join(f" Did you mean {match!r}?" for match in get_close_matches(name, candidates, n=1, cutoff=0.75))
+
+
+def warn(message: str) -> None:
+    """Issue a warning that points to the line of project code that called this package."""
+    frame = currentframe()
+    for level in count(1):
+        if frame is None or not frame.f_code.co_filename.startswith(_PACKAGE):
+            warnings.warn(message, stacklevel=level)
+            return
+        frame = frame.f_back
+
+
+def is_called_by_project() -> bool:
+    """Return whether the calling function was itself called from outside this package."""
+    frame = currentframe()
+    caller = frame and frame.f_back and frame.f_back.f_back
+    return caller is not None and not caller.f_code.co_filename.startswith(_PACKAGE)

@@ -13,8 +13,13 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _graph, _lookup, _metadata, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._status import MissingValue, Status, get_status, revoked_status
-from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub
-from django_dhara.contrib.celery._warnings import is_called_by_project, warn
+from django_dhara.contrib.celery._unmapped import (
+    is_called_by_project,
+    map_keywords,
+    missing_attribute,
+    unsupported_stub,
+    warn,
+)
 from django_dhara.contrib.celery.exceptions import NotSupported, UncommittedTimeout
 from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.operate import tasks as operations

@@ -14,8 +14,7 @@ from typing import Any, Self
 from django_dhara.contrib.celery import _lookup, _options, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._sending import FlowPosition
-from django_dhara.contrib.celery._unmapped import map_keywords
-from django_dhara.contrib.celery._warnings import warn
+from django_dhara.contrib.celery._unmapped import map_keywords, warn
 from django_dhara.contrib.celery.canvas._signature import Signature, item_property, signature
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of, with_parents
 from django_dhara.contrib.celery.utils import uuid
