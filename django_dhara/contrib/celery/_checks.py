@@ -54,30 +54,21 @@ def check_celery(**kwargs: Any) -> list[CheckMessage]:
         message = f"The Celery tasks cannot be loaded: {type(error).__name__}: {error}"
         hint = "Workers cannot run these tasks until the error is fixed."
         return [Error(message, hint=hint, id="dhara.E101")] if _loading.is_used() else []
-    return [
-        *(Error(problem, hint="Fix or remove the task or entry.", id="dhara.E102") for problem in problems),
-        *(message for task in _state.declared.tasks.values() for message in _check_task(task)),
-        *(message for app in _state.apps() for message in _check_settings(app)),
-        *(
-            message
-            for app, name, entry in _loading.beat_entries()
-            if isinstance(entry, Mapping)
-            for message in _check_entry(app, name, entry)
-        ),
-        *_check_extensions(),
-        *_check_duplicate_names(),
-        *check_libraries(),
+    messages: list[CheckMessage] = [
+        Error(problem, hint="Fix or remove the task or entry.", id="dhara.E102") for problem in problems
     ]
+    for task in _state.declared.tasks.values():
+        messages += [*_check_options(task), *_check_rate(task), *_check_time_limits(task)]
+    for app in _state.apps():
+        messages += _check_settings(app)
+    for app, name, entry in _loading.beat_entries():
+        if isinstance(entry, Mapping):
+            messages += _check_entry(app, name, entry)
+    return [*messages, *_check_extensions(), *_check_duplicate_names(), *check_libraries()]
 
 
 def _suggest_name(name: str, valid_names: Iterable[str]) -> str | None:
     return next((f"Did you mean {match!r}?" for match in get_close_matches(name, list(valid_names), cutoff=0.8)), None)
-
-
-def _check_task(task: Task) -> Iterator[CheckMessage]:
-    yield from _check_options(task)
-    yield from _check_rate(task)
-    yield from _check_time_limits(task)
 
 
 def _check_options(task: Task) -> Iterator[CheckMessage]:
@@ -103,11 +94,8 @@ def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
             f"The soft_time_limit of {task.name} ({soft_limit}) exceeds its time_limit ({hard_limit}). "
             "Celery does not allow this."
         )
-        yield Warning(
-            message,
-            hint="Lower soft_time_limit. Otherwise, both limits take effect when time_limit is reached.",
-            id="dhara.W131",
-        )
+        hint = "Lower soft_time_limit. Otherwise, both limits take effect when time_limit is reached."
+        yield Warning(message, hint=hint, id="dhara.W131")
     if hard_limit and not soft_limit and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
         message = f"Unlike in Celery 5.7, on_failure() is not called if {task.name} exceeds its time_limit."
         hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
@@ -177,12 +165,10 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
 
 
 def _check_extensions() -> Iterator[CheckMessage]:
-    unsupported_signals = [
-        value for name, value in vars(signals).items() if isinstance(value, signals.Signal) and name in REMEDIES
-    ]
-    unused_extensions = [
-        (signal.name, receiver) for signal in unsupported_signals for receiver in signal.receivers.values()
-    ]
+    unused_extensions = []
+    for name, signal in vars(signals).items():
+        if isinstance(signal, signals.Signal) and name in REMEDIES:
+            unused_extensions += [(signal.name, receiver) for receiver in signal.receivers.values()]
     unused_extensions += [("steps", step) for step in _relay.boot_steps() if not _relay.is_supported_step(step)]
     for name, extension in unused_extensions:
         message = f"{getattr(extension, '__qualname__', extension)} is never called: workers do not support {name}."

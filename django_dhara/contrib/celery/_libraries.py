@@ -22,10 +22,11 @@ _PING_CHECK_PATH = "health_check.contrib.celery.Ping"
 
 
 def check_libraries() -> Iterator[CheckMessage]:
-    if _real_celery() is not None:
-        yield from _check_unmigrated_tasks()
-        yield from _check_unmigrated_receivers()
-    if sys.modules.get("celery") is not sys.modules[__package__]:
+    celery = sys.modules.get("celery")
+    if celery is not sys.modules[__package__]:
+        if celery is not None:
+            yield from _check_unmigrated_tasks(celery.current_app)
+            yield from _check_unmigrated_receivers()
         yield from _check_celery_clients()
     yield from _check_unused_tables()
     yield from _check_sentry()
@@ -33,14 +34,8 @@ def check_libraries() -> Iterator[CheckMessage]:
         yield from _check_tenants()
 
 
-def _real_celery() -> Any:
-    module = sys.modules.get("celery")
-    return None if module is sys.modules[__package__] else module
-
-
-def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
+def _check_unmigrated_tasks(celery_app: Any) -> Iterator[CheckMessage]:
     """Warn about tasks that still use Celery's own `shared_task`. They would be sent to Celery's default broker."""
-    celery_app = _real_celery().current_app
     if celery_app.main != "default":
         return
     if names := sorted(name for name in celery_app.tasks if not name.startswith("celery.")):

@@ -186,9 +186,8 @@ def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
         return
     arguments = [*node.args, *(each.value for each in node.keywords if each.arg != "nowfun")]
     origins = [module.origin(each) for argument in arguments for each in ast.walk(argument)]
-    if any(
-        method_of(each) in _VARYING for origin in origins if isinstance(origin, ast.expr) for each in ast.walk(origin)
-    ):
+    parts = (each for origin in origins if isinstance(origin, ast.expr) for each in ast.walk(origin))
+    if any(method_of(each) in _VARYING for each in parts):
         difference = "Each worker computes this time anew when it starts, so a run can be skipped or repeated."
         yield Finding("W143", difference, "Use a fixed time, or derive it from a setting.")
 
@@ -214,9 +213,7 @@ def _text(module: Module, node: ast.AST | None) -> str:
 
 
 def _enqueues(module: Module, node: Any) -> bool:
-    is_sent = isinstance(node, ast.Call) and (
-        method_of(node) in SENDERS or is_a(module.value(node.func), canvas.Signature)
-    )
+    is_sent = method_of(node) in SENDERS or is_a(module.value(getattr(node, "func", None)), canvas.Signature)
     return is_sent and is_a(module.value(node), AsyncResult | ResultSet)
 
 

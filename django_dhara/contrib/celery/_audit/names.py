@@ -144,11 +144,8 @@ def check_called(module: Module, node: ast.Call) -> Iterator[Finding]:
 def check_method(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
     """Report a method that Celery would call, but that nothing calls here."""
     cls: Any = module.value(module.parent(node)) if isinstance(module.parent(node), ast.ClassDef) else None
-    if (
-        not is_a(cls, type)
-        or not (ours := layer_classes(cls))
-        or ours[0].__module__.endswith((".bootsteps", ".request"))
-    ):
+    ours = layer_classes(cls) if is_a(cls, type) else []
+    if not ours or ours[0].__module__.endswith((".bootsteps", ".request")):
         return
     inherited = [vars(base)[node.name] for base in {*cls.__mro__[1:], *ours} if node.name in vars(base)]
     if inherited:

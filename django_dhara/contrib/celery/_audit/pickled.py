@@ -121,10 +121,8 @@ def _of_leaf(cls: type, *, is_kept: bool) -> Iterator[tuple[str, str]]:
     elif issubclass(cls, dict | list | str):
         yield f"has an instance of {cls.__name__}, which becomes a plain value", "Convert it back in the function."
     elif not typed.needs_note(cls):
-        yield (
-            f"has an instance of {cls.__name__}, which cannot be stored",
-            "When you enqueue the task, pass ids or plain values.",
-        )
+        remedy = "When you enqueue the task, pass ids or plain values."
+        yield f"has an instance of {cls.__name__}, which cannot be stored", remedy
 
 
 RULES = ((ast.FunctionDef, check_task),)
