@@ -79,33 +79,24 @@ def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UU
     If the task is a retry or a replacement of an earlier task, the steps and callbacks waiting on the earlier task are
     included too.
     """
-    candidates = _load_metadata(_find_waiting_tasks(UUID(task)))
-    return {
-        id_: metadata
-        for id_, metadata in candidates.items()
-        if _get_parent_id(metadata) == celery_id and _get_role(metadata) in roles
-    }
+    return _select(_find_waiting_tasks(UUID(task)), celery_id, roles)
 
 
 def find_children(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
     """Return the metadata of the tasks that this task enqueued. For a flow, only the first step is included."""
     if _lookup.uses_database():
-        candidates = _load_metadata(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True))
-    else:
-        candidates = _load_metadata([entry.id for entry in _lookup.memory_store().entries])
+        return _select(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True), celery_id, [None])
+    return _select([entry.id for entry in _lookup.memory_store().entries], celery_id, [None])
+
+
+def _select(ids: Any, parent_id: str, roles: Collection[str | None]) -> dict[UUID, dict[str, Any]]:
+    """Return the metadata of the given tasks that have this parent and one of these roles in their flow."""
     return {
         id_: metadata
-        for id_, metadata in candidates.items()
-        if _get_parent_id(metadata) == celery_id and _get_role(metadata) is None
+        for id_, metadata in _load_metadata(ids).items()
+        if _metadata.get_section(metadata, _metadata.REQUEST).get("parent_id") == parent_id
+        and _metadata.get_section(metadata, _metadata.FLOW).get("role") in roles
     }
-
-
-def _get_parent_id(metadata: dict[str, Any]) -> Any:
-    return _metadata.get_section(metadata, _metadata.REQUEST).get("parent_id")
-
-
-def _get_role(metadata: dict[str, Any]) -> Any:
-    return _metadata.get_section(metadata, _metadata.FLOW).get("role")
 
 
 def _find_waiting_tasks(task: UUID) -> set[UUID]:
@@ -121,13 +112,12 @@ def _find_waiting_tasks(task: UUID) -> set[UUID]:
 def _find_link_owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
     if _lookup.uses_database():
         return list(_link_queryset().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
-    entries = _lookup.memory_store().entries
-    links = [
-        (entry.id, kind, upstreams)
-        for entry in entries
+    return [
+        (entry.id, kind)
+        for entry in _lookup.memory_store().entries
         for kind, upstreams in (("AFTER", entry.after), ("PART", entry.parts))
+        if any(upstream.id in ids for upstream in upstreams)
     ]
-    return [(owner, kind) for owner, kind, upstreams in links if any(upstream.id in ids for upstream in upstreams)]
 
 
 def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:

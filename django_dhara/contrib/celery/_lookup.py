@@ -93,12 +93,11 @@ def cancel(ids: Collection[Any]) -> None:
 
 
 def _find_by_custom_id(task_id: object) -> Any:
+    key = make_idempotency_key(task_id)
     if not uses_database():
-        return [
-            entry for entry in memory_store().entries if entry.claim.idempotency_key == make_idempotency_key(task_id)
-        ]
+        return [entry for entry in memory_store().entries if entry.claim.idempotency_key == key]
     functions = list(registry.paths())  # filter by function too, since it is the first column of the index
-    return task_queryset().filter(function__in=functions, idempotency_key=make_idempotency_key(task_id)).only("id")
+    return task_queryset().filter(function__in=functions, idempotency_key=key).only("id")
 
 
 def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
@@ -107,11 +106,8 @@ def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     for task_result in results_to_visit:  # the list grows during the loop
         # Read the raw value. For a typed result, the `return_value` property would load model instances.
         return_value: Any = getattr(task_result, "_return_value", None)
-        if (
-            task_result.state == State.COMPLETED
-            and not task_result.reason
-            and _values.get_kind(return_value) == _values.REPLACED
-        ):
+        has_returned = task_result.state == State.COMPLETED and not task_result.reason
+        if has_returned and _values.get_kind(return_value) == _values.REPLACED:
             map_nested(return_value[_values.VALUE], lambda id_: results_to_visit.append(get_backend().get_result(id_)))
         else:
             yield task_result
@@ -139,9 +135,8 @@ def get_expiry(task: UUID) -> datetime | None:
 
     A task that was revived or copied has no expiry time, even if the original call set one.
     """
-    expires_at: datetime | None = (
-        task_queryset().only("expires_at").get(id=task) if uses_database() else memory_store().find(task)
-    ).expires_at
+    row = task_queryset().only("expires_at").get(id=task) if uses_database() else memory_store().find(task)
+    expires_at: datetime | None = row.expires_at
     return expires_at
 
 

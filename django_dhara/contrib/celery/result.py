@@ -8,6 +8,7 @@ from datetime import datetime
 from math import inf
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _graph, _lookup, _metadata, _state, states
@@ -140,10 +141,7 @@ class AsyncResult:
         children = _graph.find_children(native.id, str(self.id))
         if native.state == State.COMPLETED:
             children |= _graph.find_followers(native.id, str(self.id), ("chain", "body", "callbacks"))
-        return _build_child_results(
-            {str(id_): _metadata.get_section(metadata, _metadata.REQUEST) for id_, metadata in children.items()},
-            str(self.id),
-        )
+        return _build_child_results(children, str(self.id))
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
         """Yield (result, value) for this task and all its descendants, waiting for each to finish."""
@@ -422,19 +420,19 @@ def with_parents(result: object) -> Iterator[Any]:
 def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
     ids = []
     for step_result in with_parents(result):
-        ids += (
-            [id_ for member in step_result for id_ in member.as_list()]
-            if isinstance(step_result, GroupResult)
-            else [step_result.id]
-        )
+        if isinstance(step_result, GroupResult):
+            ids += [id_ for member in step_result for id_ in member.as_list()]
+        else:
+            ids.append(step_result.id)
     return ids
 
 
-def _build_child_results(requests: dict[str, dict[str, Any]], exclude_id: str) -> list[Any]:
+def _build_child_results(children: dict[UUID, dict[str, Any]], exclude_id: str) -> list[Any]:
     """Build a `GroupResult` for each group and an `AsyncResult` for each other task, from their request metadata."""
     results: dict[str, Any] = {}
-    for row_id, attributes in requests.items():
-        result, group = AsyncResult(attributes.get("id", row_id)), attributes.get("group")
+    for row_id, metadata in children.items():
+        attributes = _metadata.get_section(metadata, _metadata.REQUEST)
+        result, group = AsyncResult(attributes.get("id", str(row_id))), attributes.get("group")
         if group:
             results.setdefault(group, GroupResult(group)).results.append(result)
         elif result.id != exclude_id:
