@@ -37,12 +37,10 @@ def worker_signature(task: Task) -> Signature:
     """Return the signature of the wrapper function that workers call."""
     default_kind = Parameter.POSITIONAL_OR_KEYWORD
     accepted = accepted_signature(task)
-    parameters = accepted.parameters.items()
-    stored_parameters = [
-        parameter.replace(name=_STORED_NAMES.get(name, name), kind=max(parameter.kind, default_kind))
-        for name, parameter in parameters
-    ]
-    return accepted.replace(parameters=[Parameter("context", default_kind), *stored_parameters])
+    parameters = [Parameter("context", default_kind)]
+    for name, parameter in accepted.parameters.items():
+        parameters.append(parameter.replace(name=_STORED_NAMES.get(name, name), kind=max(parameter.kind, default_kind)))
+    return accepted.replace(parameters=parameters)
 
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -94,12 +92,10 @@ def decode(
     args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
     """Decode the stored arguments of a task, and return the args and kwargs to pass to its function."""
-    restored_kwargs, *reversed_args = _order.apply_note(
-        [dict(kwargs), *reversed(args)], (metadata or {}).get(_metadata.ORDER)
-    )
-    return _lookup.decode(reversed_args[::-1]), {
-        _RECEIVED_NAMES.get(key, key): _lookup.decode(value) for key, value in restored_kwargs.items()
-    }
+    note = (metadata or {}).get(_metadata.ORDER)
+    restored_kwargs, *reversed_args = _order.apply_note([dict(kwargs), *reversed(args)], note)
+    decoded_kwargs = {_RECEIVED_NAMES.get(key, key): _lookup.decode(value) for key, value in restored_kwargs.items()}
+    return _lookup.decode(reversed_args[::-1]), decoded_kwargs
 
 
 def decode_from_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:

@@ -66,9 +66,8 @@ def load() -> list[str]:
     for app, name, entry in beat_entries():
         with _collect_errors(problems, f"The beat_schedule entry {name!r}"):
             if entry.get("task") in declarations.tasks:  # a system check reports entries with an unknown task
-                schedules.setdefault(declarations.tasks[entry["task"]].name, []).append(
-                    _build_recurrence(app, name, entry)
-                )
+                recurrences = schedules.setdefault(declarations.tasks[entry["task"]].name, [])
+                recurrences.append(_build_recurrence(app, name, entry))
     declarations.schedules = schedules
     for task in list(declarations.tasks.values()):
         with _collect_errors(problems, f"The task {task.name}"):
@@ -105,9 +104,8 @@ def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recur
     task_options = _options.without_none(_options.call_options(task, *arguments, options) | {"metadata": metadata})
     recurrence = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # Validate the entry now, so that an error disables only this entry. Its task and all other schedules keep working.
-    build_definition(
-        f"{task.name} {name}", "CODE", recurrence, Call(task.native.using(**task_options), tuple(args), kwargs)
-    )
+    call = Call(task.native.using(**task_options), tuple(args), kwargs)
+    build_definition(f"{task.name} {name}", "CODE", recurrence, call)
     return replace(recurrence, args=args, kwargs=kwargs, using=task_options)
 
 
@@ -122,10 +120,6 @@ def _build_entry_metadata(task: Task, options: Mapping[str, Any], order: list[An
             f"each scheduled task gets its own {min(per_task_options)} automatically. Remove that option."
         )
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
-    lifetime, countdown = (
-        _options.to_timedelta(expires or 0, "expires"),
-        _options.to_timedelta(options.get("countdown", 0), "countdown"),
-    )
-    return _sending.beat_metadata(
-        options, order, lifetime=lifetime.total_seconds(), countdown=countdown.total_seconds()
-    )
+    lifetime = _options.to_timedelta(expires or 0, "expires").total_seconds()
+    countdown = _options.to_timedelta(options.get("countdown", 0), "countdown").total_seconds()
+    return _sending.beat_metadata(options, order, lifetime=lifetime, countdown=countdown)

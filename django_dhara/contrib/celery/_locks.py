@@ -97,11 +97,8 @@ def install_lock_guard(task: Task) -> None:
     for library in () if issubclass(task_class, _LockGuardMixin) else task_class.__mro__:
         if lock := _LOCK_CLASSES.get(f"{library.__module__}.{library.__name__}"):
             guarded_class = type("Guarded", (_LockGuardMixin, library), {"_library": library, "_lock_class": lock})
-            task.__class__ = type(
-                task_class.__name__,
-                (task_class, guarded_class),
-                {"__module__": task_class.__module__, "__doc__": task_class.__doc__},
-            )
+            attributes = {"__module__": task_class.__module__, "__doc__": task_class.__doc__}
+            task.__class__ = type(task_class.__name__, (task_class, guarded_class), attributes)
             signals.task_canceled.connect(_free_finished_task_lock)
             signals.task_dead.connect(_free_finished_task_lock)
             return
@@ -123,9 +120,8 @@ class _LockGuardMixin:
         with_lock: Any = super()
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        if self._key_depends_on_inputs(
-            args or (), kwargs or {}, _sending.get_position(cast("Task", self), options).inputs
-        ):
+        inputs = _sending.get_position(cast("Task", self), options).inputs
+        if inputs and self._key_depends_on_inputs(args or (), kwargs or {}):
             warn(
                 f"{self.name} runs without its lock, because the lock key depends on the result of an earlier step. "
                 "Use .si(), or replace the lock with dhara={'limits': Limit(1, per=...)}."
@@ -143,9 +139,7 @@ class _LockGuardMixin:
             _free_on_rollback(lock, result.id)
         return result
 
-    def _key_depends_on_inputs(self, args: Sequence[Any], kwargs: Mapping[str, Any], inputs: Sequence[Any]) -> bool:
-        if not inputs:
-            return False
+    def _key_depends_on_inputs(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
             return self._lock_class(self, args, kwargs).key != self._lock_class(self, ["input", *args], kwargs).key
         except (TypeError, KeyError):

@@ -78,9 +78,13 @@ def to_datetime(value: Any) -> Any:
     return aware_timestamp if settings.USE_TZ else timezone.make_naive(aware_timestamp, timezone.get_default_timezone())
 
 
-def ensure_aware(when: datetime) -> datetime:
-    """Return an aware datetime. This is needed because Django returns naive datetimes if USE_TZ is False."""
-    return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
+def to_iso_time(time: object) -> str | None:
+    """Format a datetime, or a timedelta from now, in UTC. Django returns naive datetimes if USE_TZ is False."""
+    time = datetime.now(UTC) + time if isinstance(time, timedelta) else time
+    if not isinstance(time, datetime):
+        return None
+    aware_time = time if time.tzinfo else timezone.make_aware(time, timezone.get_default_timezone())
+    return aware_time.astimezone(UTC).isoformat()
 
 
 def get_option(task: Task, name: str) -> Any:
@@ -160,13 +164,10 @@ def priority_sign(task: Task) -> int:
 
 def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
     attempts, acks_late = _retries.max_attempts(task), get_option(task, "acks_late")
+    backoff = _retries.backoff
     if acks_late and get_option(task, "reject_on_worker_lost"):  # a child process crash counts as an attempt
-        return {
-            "backoff": _retries.backoff_with_crash_retry,
-            "max_attempts": max(attempts, max_lost),
-            "max_lost": max_lost,
-        }
-    return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if acks_late else 1}
+        backoff, attempts = _retries.backoff_with_crash_retry, max(attempts, max_lost)
+    return {"backoff": backoff, "max_attempts": attempts, "max_lost": max_lost if acks_late else 1}
 
 
 def _task_routing_options(task: Task) -> dict[str, Any]:

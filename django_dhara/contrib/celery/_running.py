@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from socket import gethostname
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -30,9 +30,7 @@ from django_dhara.contrib.celery import (
     signals,
     states,
 )
-from django_dhara.contrib.celery._metadata import build_request
 from django_dhara.contrib.celery._request import Context, ExceptionInfo, FollowerPlaceholder
-from django_dhara.contrib.celery._status import IGNORED_REASON
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
@@ -81,15 +79,14 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
 
 
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
-    request, claim = build_request(context.task_result, metadata), _notes.get_run(context).claim
+    request, claim = _metadata.build_request(context.task_result, metadata), _notes.get_run(context).claim
     request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures:
-        request.eta = _options.ensure_aware(claim.run_at).astimezone(UTC).isoformat()
+        request.eta = _options.to_iso_time(claim.run_at)
     countdown_snooze_count = int(request.get("pause") is not None and context.checkpoint is not None)
-    request.delivery_info["redelivered"] = bool(
-        claim.lost or claim.interrupted or claim.snoozed > countdown_snooze_count
-    )
+    was_snoozed = claim.snoozed > countdown_snooze_count
+    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or was_snoozed)
     request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request
@@ -158,7 +155,7 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if state == states.SUCCESS:
         return _encode_result(request, value)
     if isinstance(value, Ignore):
-        raise Cancel(IGNORED_REASON)
+        raise Cancel(_status.IGNORED_REASON)
     if isinstance(value, Reject) and value.requeue and _options.get_option(task, "acks_late"):
         raise Snooze(_retries.REQUEUE_SECONDS)
     raise value
@@ -192,15 +189,10 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
-    position = _successor_position(request)
+    forced = {"retries": request.retries + 1, "dhara_place": _successor_position(request)}
     with _lookup.get_backend().atomic():
         for call, seconds in calls:
-            retry_options = call.options | {
-                "countdown": seconds,
-                "retries": request.retries + 1,
-                "dhara_place": position,
-            }
-            result = _links.send(task, call.args, call.kwargs, options | retry_options)
+            result = _links.send(task, call.args, call.kwargs, options | call.options | forced | {"countdown": seconds})
     return _replacement_marker(result)
 
 
@@ -230,9 +222,8 @@ def _successor_position(request: Context, **attributes: Any) -> _sending.FlowPos
 
 
 def _replacement_marker(result: object) -> dict[str, Any]:
-    return _values.tag_value(
-        _values.REPLACED, _lookup.map_nested(native_result_of(result), lambda native_result: native_result.id)
-    )
+    ids = _lookup.map_nested(native_result_of(result), lambda native_result: native_result.id)
+    return _values.tag_value(_values.REPLACED, ids)
 
 
 # ------------------------------------------------------------------------------------------------------------- eagerly
@@ -247,9 +238,8 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], opti
     while True:
         request = Context(attributes, args=args, kwargs=kwargs, retries=retries)
         request.update(headers=options.get("headers"), delivery_info=delivery)
-        request.callbacks, request.errbacks = (
-            _options.as_list(options.get(key)) or None for key in ("link", "link_error")
-        )
+        request.callbacks = _options.as_list(options.get("link")) or None
+        request.errbacks = _options.as_list(options.get("link_error")) or None
         propagate_errors = task.app.conf.task_eager_propagates if throw is None else throw
         state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagate_errors)
         if not (isinstance(value, Retry) and value.sig):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
@@ -90,20 +90,15 @@ class FlowPosition:
 
     def following(self, result: Any, role: str) -> FlowPosition:
         """Return the position of the next step. `result` is the result of enqueuing the step at this position."""
-        previous_result = native_result_of(result)
-        after, parent, attributes = (
-            to_after(previous_result) if previous_result else self.after,
-            previous_result,
-            dict(self.attributes),
-        )
+        parent = previous_result = native_result_of(result)
+        after = to_after(previous_result) if previous_result else self.after
+        attributes = dict(self.attributes)
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
+            parent_id = _metadata.get_celery_id(parent)
             root_id = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST).get("root_id")
-            attributes |= {
-                "parent_id": _metadata.get_celery_id(parent),
-                "root_id": root_id or _metadata.get_celery_id(parent),
-            }
+            attributes |= {"parent_id": parent_id, "root_id": root_id or parent_id}
         header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self,
@@ -216,9 +211,7 @@ def _build_message(
     """Describe a call for the receivers of the publish signals. This sets its `task_id`, which they need to know."""
     needs_id = signals.before_task_publish.receivers and not (task.is_foreign or "unique" in (task.dhara or {}))
     id_ = position.continues or (options.setdefault("task_id", uuid()) if needs_id else None)
-    timing = _options.timing_options(task, options)
-    request = {"id": id_, "root_id": id_, **ancestor_ids(), **position.attributes, **_request_attributes(options)}
-    request |= {"eta": _to_iso_time(timing["run_after"]), "expires": _to_iso_time(timing["expires"])}
+    request = {"id": id_, "root_id": id_} | _call_attributes(options, position, _options.timing_options(task, options))
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
     return _publishing.Message(task, args, kwargs, queue, request)
 
@@ -230,14 +223,8 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
     countdown = _options.to_timedelta(options.pop("countdown", 0), "countdown").total_seconds() if position.after else 0
     custom_id = str(options["task_id"]) if "task_id" in options else None
     timing = _options.timing_options(task, options)
-    attributes = {
-        **ancestor_ids(),
-        **position.attributes,
-        **_request_attributes(options),
-        "id": custom_id or position.continues,
-        "pause": max(countdown, 0),
-    }
-    attributes |= {"eta": _to_iso_time(timing["run_after"]), "expires": _to_iso_time(timing["expires"])}
+    attributes = _call_attributes(options, position, timing)
+    attributes |= {"id": custom_id or position.continues, "pause": max(countdown, 0)}
     native = _native.using(
         task,
         **_options.call_options(task, args, kwargs, options),
@@ -262,11 +249,16 @@ def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lifetime: Any
     return _metadata.build_metadata(attributes, {"retries_expire": bool(lifetime)}, order)
 
 
+def _call_attributes(options: Mapping[str, Any], position: FlowPosition, timing: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of the request that are both published and stored."""
+    times = {"eta": _options.to_iso_time(timing["run_after"]), "expires": _options.to_iso_time(timing["expires"])}
+    return {**ancestor_ids(), **position.attributes, **_request_attributes(options), **times}
+
+
 def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that become attributes of the request."""
-    attributes = {name: options.get(name) for name in (*_REQUEST_OPTIONS, "ignore_result")} | {
-        "group": options.get("group_id")
-    }
+    attributes = {name: options.get(name) for name in (*_REQUEST_OPTIONS, "ignore_result")}
+    attributes["group"] = options.get("group_id")
     properties = {name: options[name] for name in _PROPERTIES if name in options}
     return _options.without_none(attributes) | {"properties": properties}
 
@@ -283,16 +275,8 @@ def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPositio
     return flow
 
 
-def _to_iso_time(time: object) -> str | None:
-    time = datetime.now(UTC) + time if isinstance(time, timedelta) else time
-    return _options.ensure_aware(time).astimezone(UTC).isoformat() if isinstance(time, datetime) else None
-
-
 def ancestor_ids() -> dict[str, Any]:
     """Return the `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
-    caller = _state.get_current_task()
-    return (
-        {}
-        if caller is None
-        else _options.without_none({"parent_id": caller.request.id, "root_id": caller.request.root_id})
-    )
+    if (caller := _state.get_current_task()) is None:
+        return {}
+    return _options.without_none({"parent_id": caller.request.id, "root_id": caller.request.root_id})
