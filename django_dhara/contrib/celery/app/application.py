@@ -228,10 +228,8 @@ class Celery:
         """Add a periodic task, equivalent to an entry in `beat_schedule`, and return its name."""
         call = canvas.signature(sig).clone(args, dict(kwargs), **options)
         name = name or repr(call)
-        self.periodic_tasks[name] = {
-            "schedule": schedule,
-            **{key: call[key] for key in ("task", "args", "kwargs", "options")},
-        }
+        entry = {key: call[key] for key in ("task", "args", "kwargs", "options")}
+        self.periodic_tasks[name] = {"schedule": schedule, **entry}
         _state.declared.changes += 1
         return name
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from fnmatch import translate
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, Never
 
@@ -112,26 +113,21 @@ class Inspect:
     def query_task(self, *ids: Any) -> Replies:
         """Look up active or scheduled tasks by id. The ids can be passed as separate arguments or as one list."""
         task_ids = [str(id_) for argument in ids for id_ in maybe_list(argument) or ()]
-        return self._collect_replies_with(lambda: _map_row_ids(task_ids), _query_tasks)
+        get_row_ids = cache(lambda: _map_row_ids(task_ids))
+        return self._collect_replies(lambda worker: _query_tasks(worker, get_row_ids()))
 
     def revoked(self) -> Replies:
         """List the ids of recently revoked or expired tasks, newest first. The list is the same for every worker."""
-        return self._collect_replies_with(_revoked_ids, lambda worker, ids: ids)
-
-    def _collect_replies(self, build_reply: Callable[[Any], Any]) -> Replies:
-        return self._collect_replies_with(lambda: None, lambda worker, data: build_reply(worker))
+        get_ids = cache(_revoked_ids)
+        return self._collect_replies(lambda worker: get_ids())
 
     @blocking
-    def _collect_replies_with(self, load: Callable[[], Any], build_reply: Callable[[Any, Any], Any]) -> Replies:
-        """Call `load` once to load shared data, then call `build_reply` with each worker and that data."""
-        if not (workers := self._workers()):
-            return None
-        data = load()
-        replies = {worker.name: build_reply(worker, data) for worker in workers}
+    def _collect_replies(self, build_reply: Callable[[Any], Any]) -> Replies:
+        replies = {worker.name: build_reply(worker) for worker in self._workers()}
         if self.callback:
             for name, reply in replies.items():
                 self.callback({name: reply})
-        return replies
+        return replies or None
 
     def _workers(self) -> list[Any]:
         if not _lookup.uses_database():
@@ -191,14 +187,10 @@ def _worker_queues(worker: Any) -> list[dict[str, str]]:
     settings.
     """
     conf = _state.get_current_app().conf
-    configured_queues = {
-        getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))
-    }
-    all_queues = registry.queues(worker.backend) | {
-        "default" if name == "celery" else name for name in configured_queues
-    }
+    configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
+    all_queues = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
     names = {*(worker.queues or all_queues)} - {*worker.exclude_queues}
-    if "default" in names and "celery" in configured_queues:
+    if "default" in names and "celery" in configured:
         names.add("celery")
     return [{"name": name, "routing_key": name} for name in sorted(names)]
 
@@ -270,11 +262,8 @@ class Control:
     """Revokes tasks and inspects workers."""
 
     inspect = Inspect
-    broadcast, purge, rate_limit = (
-        unsupported_stub("broadcast"),
-        unsupported_stub("purge"),
-        unsupported_stub("rate_limit"),
-    )
+    broadcast, purge = unsupported_stub("broadcast"), unsupported_stub("purge")
+    rate_limit = unsupported_stub("rate_limit")
     add_consumer, cancel_consumer = unsupported_stub("add_consumer"), unsupported_stub("cancel_consumer")
     __getattr__ = missing_attribute
 

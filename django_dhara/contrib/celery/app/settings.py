@@ -6,7 +6,7 @@ are still loading, and it reflects `override_settings`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from pkgutil import resolve_name
 from typing import Any
 
@@ -116,13 +116,8 @@ class Settings(MutableMapping[str, Any]):
 
     def given(self) -> dict[str, str]:
         """Return the settings that the project defines, as {standard name: name as written in the project}."""
-        source = self._load_source()
-        keys = source if isinstance(source, Mapping) else dir(source)
-        spellings = {
-            self._normalize_name(key): key
-            for key in keys
-            if key.startswith((self._prefix or "CELERY", *_CELERY_PREFIXES))
-        }
+        prefixes = (self._prefix or "CELERY", *_CELERY_PREFIXES)
+        spellings = {self._normalize_name(key): key for key in self._source_keys() if key.startswith(prefixes)}
         return spellings | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:
@@ -130,16 +125,13 @@ class Settings(MutableMapping[str, Any]):
 
         This applies only if the app has a namespace.
         """
-        source, new_names = (
-            self._load_source(),
-            {old_name: self._prefix + name.upper() for name, old_name in _OLD_NAMES.items()},
-        )
-        keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
-        return {
-            old_name: new_names[old_name]
-            for old_name in sorted(keys & new_names.keys())
-            if new_names[old_name] not in keys
-        }
+        keys = set(self._source_keys() if self._prefix else ())
+        new_names = {old: self._prefix + name.upper() for old, name in sorted(_NEW_NAMES.items())}
+        return {old: new for old, new in new_names.items() if old in keys and new not in keys}
+
+    def _source_keys(self) -> Iterable[str]:
+        source = self._load_source()
+        return source if isinstance(source, Mapping) else dir(source)
 
     def _load_source(self) -> Any:
         if isinstance(self._source, str):
