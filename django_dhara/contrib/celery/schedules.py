@@ -15,6 +15,7 @@ from django_dhara.contrib.celery._unmapped import REMEDIES, map_keywords, missin
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.schedules.options import Options, Recurrence, cron, every
+from django_dhara.tasks import registry
 
 __all__ = [
     "BaseSchedule",
@@ -163,9 +164,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         Celery requires both the day of the month and the weekday to match, whereas cron accepts either. The weekday is
         therefore checked separately.
         """
-        recurrence = cron(
-            " ".join(_format_field(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz
-        )
+        minute, hour, day, month, _ = (_format_field(name, getattr(self, name)) for name in _FIELDS)
+        recurrence = cron(f"{minute} {hour} {day} {month} *", tz=self.tz)
         while slot := recurrence.after(moment):
             local_time = slot.astimezone(self.tz)
             if local_time.isoweekday() % 7 in self.day_of_week:
@@ -342,7 +342,5 @@ def _format_field(name: str, field_values: Iterable[int]) -> str:
 
 def running_entries() -> set[str]:
     """Return the names of the `beat_schedule` entries that workers already run, so `dhara_import` can skip them."""
-    from django_dhara.tasks import registry
-
     registry.discover()
     return {entry.name for schedules in _state.declared.schedules.values() for entry in schedules}

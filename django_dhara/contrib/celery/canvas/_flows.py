@@ -28,7 +28,6 @@ _TIMING_OPTIONS = ("countdown", "eta", "expires")
 class _Flow(Signature):
     """A signature that is made up of other signatures, and passes its arguments and options on to them."""
 
-    _kind: str
     tasks = item_property("tasks")
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
@@ -62,14 +61,6 @@ class _Flow(Signature):
         return cls(parts)
 
     @property
-    def subtask_type(self) -> str:
-        return str(self.get("subtask_type", self._kind))
-
-    @subtask_type.setter
-    def subtask_type(self, name: str) -> None:
-        self["subtask_type"] = name
-
-    @property
     def can_be_frozen(self) -> bool:
         return all(task.can_be_frozen for task in self["tasks"])
 
@@ -98,12 +89,11 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         super().__init__(*tasks, **options)
-        non_empty_members = [member for member in self.tasks if not _is_empty(member)]
-        self.tasks = [
-            subtask
-            for member in non_empty_members
-            for subtask in (member.members() if isinstance(member, group) else [member])
-        ]
+        members = []
+        for member in self.tasks:
+            if not _is_empty(member):
+                members += member.members() if isinstance(member, group) else [member]
+        self.tasks = members
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         return self.apply_async(args, **options)
@@ -212,20 +202,21 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             step = task.clone(**options) if index else task.clone(self.args, self.kwargs, **options)
             is_last, is_header = index == len(tasks) - 1, _contains_only_groups(task)
             if is_last:
-                self._configure_last_step(step)
+                if self.id and not step.id:
+                    step.id = self.id
+                self._link_last_step(step)
             elif not is_header:
                 step.extend_list_option("link_error", self._links("link_error"))
             elif _state.get_current_app().conf.task_allow_error_cb_on_chord_header:
-                step.extend_list_option("link_error", _make_immutable(self._links("link_error")))
+                errbacks = [signature(link).set(immutable=True) for link in self._links("link_error")]
+                step.extend_list_option("link_error", errbacks)
             options = _options.without_keys(options, *_TIMING_OPTIONS) if is_header else {}
             yield step
 
     def unchain_tasks(self) -> list[Signature]:
         return list(self.steps())
 
-    def _configure_last_step(self, last_step: Signature) -> None:
-        if self.id and not last_step.id:
-            last_step.id = self.id
+    def _link_last_step(self, last_step: Signature) -> None:
         for name in _LINK_OPTIONS:
             last_step.extend_list_option(name, self._links(name))
 
@@ -259,9 +250,8 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         # As in Celery, an eager chain passes its options to all steps.
         step_options = call._options_without()  # noqa: SLF001
         for step in call._steps_to_run():  # noqa: SLF001
-            last_result = _attach_parent(
-                step.apply(() if last_result is None else (last_result.get(),), **step_options), last_result
-            )
+            inputs = () if last_result is None else (last_result.get(),)
+            last_result = _attach_parent(step.apply(inputs, **step_options), last_result)
             if _ends_chain(last_result):
                 break
         return last_result
@@ -269,24 +259,18 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def enqueue(self, place: FlowPosition) -> Any:
         place = replace(place, inputs=()) if self.immutable else place
         steps, last_result = self._steps_to_run(has_inputs=bool(place.inputs)), None
-        current_position = replace(
-            place, continues=None, attributes=_options.without_keys(place.attributes, "group", "group_index")
-        )
+        attributes = _options.without_keys(place.attributes, "group", "group_index")
+        position = replace(place, continues=None, attributes=attributes)
         for index, step in enumerate(steps):
             if _ends_chain(last_result):
                 break
-            current_position = current_position.following(last_result, "chain") if index else current_position
+            position = position.following(last_result, "chain") if index else position
             if remaining_steps := len(steps) - index - 1:
-                step_position = replace(
-                    current_position,
-                    is_awaited=True,
-                    followers={"chain": remaining_steps + place.followers.get("chain", 0)},
-                )
+                followers = {"chain": remaining_steps + place.followers.get("chain", 0)}
+                step_position = replace(position, is_awaited=True, followers=followers)
             else:
-                attributes = {**place.attributes, **current_position.attributes}
-                step_position = replace(
-                    current_position, continues=place.continues, followers=place.followers, attributes=attributes
-                )
+                attributes = {**place.attributes, **position.attributes}
+                step_position = replace(position, continues=place.continues, attributes=attributes)
             last_result = _attach_parent(step.enqueue(step_position), last_result)
         return last_result
 
@@ -344,14 +328,12 @@ class chord(chain):  # noqa: N801 - Celery's name
             call.extend_list_option(name, options.pop(name, None))
         return chain.apply_async(call, args, kwargs, **options)
 
-    def _configure_last_step(self, last_step: Signature) -> None:
-        """Pass the chord's id and links to its body.
+    def _link_last_step(self, last_step: Signature) -> None:
+        """Pass the chord's links to its body.
 
         Unlike a chain, a chord adds the links by calling the body's `link()`. This ensures that each callback runs only
         once, even if the body is a group.
         """
-        if self.id and not last_step.id:
-            last_step.id = self.id
         for callback in self._links("link"):
             last_step.link(callback)
         last_step.extend_list_option("link_error", self._links("link_error"))
@@ -379,10 +361,6 @@ def _without_empty(steps: list[Signature]) -> list[Signature]:
 def _contains_only_groups(step: Signature) -> bool:
     """Return whether the step consists only of groups. Such a step acts as the chord header for the next step."""
     return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_contains_only_groups, step["tasks"])))
-
-
-def _make_immutable(links: list[Any]) -> list[Signature]:
-    return [signature(link).set(immutable=True) for link in links]
 
 
 def _iter_native_results(result: GroupResult) -> Iterator[Any]:

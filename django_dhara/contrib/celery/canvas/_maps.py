@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import islice
 from typing import Any
 
-from django_dhara.contrib.celery import _options
+from django_dhara.contrib.celery import _options, utils
 from django_dhara.contrib.celery.canvas._flows import group
 from django_dhara.contrib.celery.canvas._signature import Signature, signature
 
@@ -26,11 +25,10 @@ class _Map(Signature):
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         mapped_task = self.kwargs["task"].type
-        is_eager = mapped_task.app.conf.task_always_eager
-        routing = (
-            {} if is_eager or "queue" in self.options else {"queue": _options.task_options(mapped_task)["queue_name"]}
-        )
-        return super().apply_async(args, kwargs, **routing | _options.without_none(options))
+        options = _options.without_none(options)
+        if not mapped_task.app.conf.task_always_eager and "queue" not in self.options:
+            options.setdefault("queue", _options.task_options(mapped_task)["queue_name"])
+        return super().apply_async(args, kwargs, **options)
 
 
 @Signature.register_type("celery.map")
@@ -54,8 +52,7 @@ class chunks(group):  # noqa: N801 - Celery's name
     def __init__(self, task: Any, it: Iterable[Any], n: int, **options: Any) -> None:
         if type(n) is not int or n < 1:
             raise ValueError(f"The chunk size must be a positive integer, not {n!r}.")
-        items = iter(it)
-        super().__init__([xstarmap(task, chunk) for chunk in iter(lambda: list(islice(items, n)), [])], **options)
+        super().__init__([xstarmap(task, chunk) for chunk in utils.chunks(it, n)], **options)
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:

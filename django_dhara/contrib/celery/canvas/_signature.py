@@ -34,14 +34,12 @@ class Signature(dict[str, Any]):
 
     #: The subclasses that `from_dict` can create, keyed by `subtask_type`, or by task name for Celery's built-in types.
     TYPES: ClassVar[dict[str, Any]] = {}
+    #: The default of `subtask_type`.
+    _kind: str | None = None
 
     task = name = item_property("task")
-    args, kwargs, options, immutable = (
-        item_property("args"),
-        item_property("kwargs"),
-        item_property("options"),
-        item_property("immutable"),
-    )
+    args, kwargs = item_property("args"), item_property("kwargs")
+    options, immutable = item_property("options"), item_property("immutable")
     id, parent_id, root_id = _option_property("task_id"), _option_property("parent_id"), _option_property("root_id")
     AsyncResult = AsyncResult
     __getattr__ = missing_attribute
@@ -106,7 +104,7 @@ class Signature(dict[str, Any]):
 
     @property
     def subtask_type(self) -> str | None:
-        return self.get("subtask_type")
+        return self.get("subtask_type", self._kind)
 
     @subtask_type.setter
     def subtask_type(self, name: str) -> None:
