@@ -20,7 +20,7 @@ from opentelemetry.util.types import AttributeValue
 
 from django_dhara import __version__
 from django_dhara.run.state import Run
-from django_dhara.states import Completed, Discarded, Failed, Outcome, TimedOut
+from django_dhara.states import Discarded, Failed, Outcome, TimedOut
 from django_dhara.telemetry import tracing
 from django_dhara.telemetry.tracing import Carrier, Enqueuing
 
@@ -56,7 +56,9 @@ class OtelTracer:
         name = f"enqueue {rows[0].queue}" if len(queues) == 1 else "enqueue"
         with self._tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=attributes) as span:
             try:
-                yield _make_carrier()
+                carrier: dict[str, str] = {}
+                propagate.inject(carrier)
+                yield carrier
             except Exception as error:
                 span.set_attribute("error.type", _error_class_path(error))
                 raise  # the span records the exception when it ends
@@ -93,27 +95,13 @@ def _base_attributes(operation: str, operation_type: str, backend: str) -> dict[
     }
 
 
-def _make_carrier() -> Carrier:
-    carrier: dict[str, str] = {}
-    propagate.inject(carrier)
-    return carrier
-
-
 def _set_outcome(span: Span, run: Run, outcome: Outcome) -> None:
     span.set_attribute(f"{_ATTRIBUTE_PREFIX}.outcome", outcome.verb)
-    if isinstance(outcome, Completed):
+    if not isinstance(outcome, Failed | TimedOut | Discarded):
         return
-    match outcome:
-        case Failed() | TimedOut() | Discarded():
-            _set_error(span, run, outcome.error.class_path, outcome.error.fingerprint)
-        case _:
-            return
-
-
-def _set_error(span: Span, run: Run, class_path: str, fingerprint: str) -> None:
-    span.set_attribute("error.type", class_path)
-    span.set_attribute(f"{_ATTRIBUTE_PREFIX}.error.fingerprint", fingerprint)
-    span.set_status(Status(StatusCode.ERROR, class_path))
+    span.set_attribute("error.type", outcome.error.class_path)
+    span.set_attribute(f"{_ATTRIBUTE_PREFIX}.error.fingerprint", outcome.error.fingerprint)
+    span.set_status(Status(StatusCode.ERROR, outcome.error.class_path))
     if run.exception is not None:
         _record_exception(span, run.exception)
 

@@ -6,7 +6,7 @@ Arguments are sent only if the project opts in, because the SDK's defaults diffe
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from sentry_sdk.types import Event, Hint
@@ -29,16 +29,17 @@ def may_send_arguments(options: Mapping[str, Any]) -> bool:
 
 def without_arguments(event: Event, hint: Hint) -> Event:
     """Remove local variables and query parameters from an event, because they may contain the task's arguments."""
-    for frame in _iter_frames(event):
-        frame.pop("vars", None)
-    for breadcrumb in _breadcrumbs(event):
+    for item in (*_get_event_items(event, "exception"), *_get_event_items(event, "threads")):
+        for frame in (item.get("stacktrace") or {}).get("frames") or []:
+            frame.pop("vars", None)
+    for breadcrumb in _get_event_items(event, "breadcrumbs"):
         _drop_query_params(breadcrumb)
     return event
 
 
 def without_payloads(event: Event) -> Event:
     """Remove the parameters of django_dhara's SQL queries from an event, since they may contain task arguments."""
-    for breadcrumb in _breadcrumbs(event):
+    for breadcrumb in _get_event_items(event, "breadcrumbs"):
         if _TABLE_PREFIX in str(breadcrumb.get("message")):
             _drop_query_params(breadcrumb)
     return event
@@ -46,20 +47,10 @@ def without_payloads(event: Event) -> Event:
 
 def without_private_parts(event: Event) -> Event:
     """Remove query parameters that contain an email message, even if sending task arguments is allowed."""
-    for breadcrumb in _breadcrumbs(event):
+    for breadcrumb in _get_event_items(event, "breadcrumbs"):
         if _TABLE_PREFIX in str(breadcrumb.get("message")) and private.is_in(breadcrumb.get("data")):
             _drop_query_params(breadcrumb)
     return event
-
-
-def _iter_frames(event: Any) -> Iterator[dict[str, Any]]:
-    for section_name in ("exception", "threads"):
-        for value in _get_event_items(event, section_name):
-            yield from (value.get("stacktrace") or {}).get("frames") or []
-
-
-def _breadcrumbs(event: Any) -> list[dict[str, Any]]:
-    return _get_event_items(event, "breadcrumbs")
 
 
 def _get_event_items(event: Any, section_name: str) -> list[dict[str, Any]]:
