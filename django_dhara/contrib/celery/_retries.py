@@ -47,19 +47,16 @@ def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
         except tuple(task.autoretry_for) as error:
             if isinstance(error, (Retry, Ignore, Cancel, Discard, Snooze, *task.dont_autoretry_for)):
                 raise
-            options = {**(task.retry_kwargs or {}), **_backoff_countdown(task)}
+            options = dict(task.retry_kwargs or {})
+            if task.retry_backoff:
+                factor, maximum = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
+                retries, jitter = task.request.retries, task.retry_jitter
+                options["countdown"] = get_exponential_backoff_interval(factor, retries, maximum, jitter)
             if task.request.own_max_retries is not None:
                 options["max_retries"] = task.request.own_max_retries
             raise task.retry(exc=error, **options) from error
 
     return run
-
-
-def _backoff_countdown(task: Task) -> dict[str, int]:
-    if not task.retry_backoff:
-        return {}
-    factor, maximum = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
-    return {"countdown": get_exponential_backoff_interval(factor, task.request.retries, maximum, task.retry_jitter)}
 
 
 def check_allowed(task: Task, error: BaseException | None, max_retries: int | None) -> None:

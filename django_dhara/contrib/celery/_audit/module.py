@@ -242,16 +242,13 @@ class Module:
         return value if layer_classes(value) or value is shared_task else self.value(origin)
 
 
-def _is_union(annotation: Any) -> bool:
-    return type(annotation).__module__ in ("types", "typing") and get_origin(annotation) in (Union, UnionType)
-
-
 def _annotated(annotation: Any, look_up: Callable[[str], Any]) -> Any:
     """Return a sample for an annotation that is a class, or text such as "result.AsyncResult | None"."""
     if is_a(annotation, str):
         first, *names = re.sub(r"['\"\]]| \| None|(typing\.)?Optional\[", "", annotation).split(".")
         annotation = reduce(attribute_of, names, look_up(first))
-    return _sample(get_args(annotation)[0] if _is_union(annotation) else annotation)
+    is_union = type(annotation).__module__ in ("types", "typing") and get_origin(annotation) in (Union, UnionType)
+    return _sample(get_args(annotation)[0] if is_union else annotation)
 
 
 def _signal_argument(signal: str, name: str) -> Any:
