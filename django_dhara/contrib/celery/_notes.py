@@ -28,8 +28,9 @@ def save_note(context: Context, **note: Any) -> None:
     """Save extra details in the run's progress data. If that fails, drop the details and let the run continue."""
     progress = json.loads(get_run(context).last_progress or "{}")
     if isinstance(progress, dict):
+        earlier_note = progress[_KEY] if isinstance(progress.get(_KEY), dict) else {}
         with suppress(PayloadError, SoftTimeout):
-            context.progress(progress | {_KEY: {**progress.get(_KEY, {}), "attempt": context.attempt, **note}})
+            context.progress(progress | {_KEY: {**earlier_note, "attempt": context.attempt, **note}})
 
 
 def replace_progress(context: Context, progress: dict[str, Any]) -> None:

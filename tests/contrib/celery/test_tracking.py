@@ -256,6 +256,12 @@ def test_a_failure_is_sent_once_if_the_progress_has_no_room_for_a_note(app, hear
     assert heard == {result.id: [*STARTED, "failure"]}
 
 
+def test_progress_that_uses_the_key_of_the_note_does_not_fail_the_task(app, db):
+    result = app.task(bind=True)(lambda self: self.request.dhara.progress({"celery": "x"}) or {"bb": 1, "a": 2}).delay()
+    run_all()
+    assert [*result.get()] == ["bb", "a"]
+
+
 def test_a_rejected_task_has_not_failed(app, heard):
     result = app.task(name="reject")(lambda: mock.Mock(side_effect=Reject("spam"))()).delay()
     run_all()
