@@ -89,7 +89,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         super().__init__(*tasks, **options)
-        members = []
+        members: list[Signature] = []
         for member in self.tasks:
             if not _is_empty(member):
                 members += member.members() if isinstance(member, group) else [member]
