@@ -156,8 +156,10 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
         return _encode_result(request, value)
     if isinstance(value, Ignore):
         raise Cancel(_status.IGNORED_REASON)
-    if isinstance(value, Reject) and value.requeue and _options.get_option(task, "acks_late"):
-        raise Snooze(_retries.REQUEUE_SECONDS)
+    if isinstance(value, Reject):
+        if value.requeue and _options.get_option(task, "acks_late"):
+            raise Snooze(_retries.REQUEUE_SECONDS)
+        _note_as_reported(task, request)  # Celery sends no `task_failure` for it
     raise value
 
 
@@ -317,9 +319,13 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
     # If the worker has given up on the run, it sends the signal itself.
     if not (request.dhara and _notes.get_run(request.dhara).abandoned):
         signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
-        if request.dhara and signals.task_failure.has_listeners(task):
-            _notes.save_note(request.dhara, reported=True)
+        _note_as_reported(task, request)
     return states.FAILURE
+
+
+def _note_as_reported(task: Task, request: Context) -> None:
+    if request.dhara and signals.task_failure.has_listeners(task):
+        _notes.save_note(request.dhara, reported=True)
 
 
 def _hook(request: Context, hook: Callable[..., object], *arguments: Any) -> None:

@@ -153,6 +153,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     position = get_position(task, raw_options)
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
     _warn_about_options(task, options, position)
+    options["dhara_using"] = _options.call_options(task, args, kwargs, options)
     message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None
     is_deferred = _is_published_by_worker(task, position)
     if message:
@@ -212,7 +213,9 @@ def _build_message(
     needs_id = signals.before_task_publish.receivers and not (task.is_foreign or "unique" in (task.dhara or {}))
     id_ = position.continues or (options.setdefault("task_id", uuid()) if needs_id else None)
     request = {"id": id_, "root_id": id_} | _call_attributes(options, position, _options.timing_options(task, options))
-    queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
+    queue = (_options.task_options(task) | options["dhara_using"]).get("queue_name", "default")
+    if queue == "default" and task.app.conf.task_default_queue == "celery":
+        queue = "celery"
     return _publishing.Message(task, args, kwargs, queue, request)
 
 
@@ -227,7 +230,7 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
     attributes |= {"id": custom_id or position.continues, "pause": max(countdown, 0)}
     native = _native.using(
         task,
-        **_options.call_options(task, args, kwargs, options),
+        **options["dhara_using"],
         **timing,
         after=position.after,
         when=position.when,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
-from django_dhara.contrib.celery.exceptions import Reject, TaskError, TaskRevokedError
+from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
 
@@ -114,11 +114,10 @@ def rebuild_exception(result: TaskResult) -> Exception:
 
 def is_unreported_failure(result: TaskResult) -> bool:
     """Return whether `task_failure` has yet to be sent for a dead task."""
-    cls = _find_imported_object(result.errors[-1].exception_class_path)
-    bases = cls.__mro__ if isinstance(cls, type) else ()
-    if not isinstance(result.progress, dict | None):  # the run had no room for a note
-        return any(base in WORKER_ERRORS for base in bases)
-    return Reject not in bases and not _notes.get_note(result).get("reported")
+    if isinstance(result.progress, dict | None):
+        return not _notes.get_note(result).get("reported")
+    cls = _find_imported_object(result.errors[-1].exception_class_path)  # the run had no room for a note
+    return isinstance(cls, type) and issubclass(cls, WORKER_ERRORS)
 
 
 def _find_imported_object(path: str) -> Any:

@@ -263,6 +263,29 @@ def test_progress_that_uses_the_key_of_the_note_does_not_fail_the_task(app, db):
 
 
 def test_a_rejected_task_has_not_failed(app, heard):
-    result = app.task(name="reject")(lambda: mock.Mock(side_effect=Reject("spam"))()).delay()
+    class Spam(Reject): ...
+
+    @app.task
+    def reject():
+        raise Spam
+
+    result = reject.delay()
     run_all()
     assert heard == {result.id: STARTED}
+
+
+@pytest.mark.parametrize(
+    ("routes", "options", "queue"),
+    [
+        (None, {}, "celery"),
+        ({"echo": {"queue": "mail"}}, {}, "mail"),
+        ([lambda *args, **kwargs: "mail"], {}, "mail"),
+        ({"echo": {"queue": "mail"}}, {"queue": "urgent"}, "urgent"),
+    ],
+)
+def test_a_receiver_sees_the_queue_that_a_call_is_routed_to(app, db, echo, settings, routes, options, queue):
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
+    app.conf.task_routes, seen = routes, []
+    signals.after_task_publish.connect(lambda routing_key, **named: seen.append(routing_key))
+    result = echo.apply_async(**options)
+    assert (seen, result.native.task.queue_name) == ([queue], queue.replace("celery", "default"))
