@@ -1,5 +1,6 @@
 """Settings of the tests: the example project's apps and ours, on a PostgreSQL cluster of their own."""
 
+import decimal
 import json
 import os
 import signal
@@ -41,6 +42,8 @@ if "DHARA_TEST_DB" in os.environ:
             "root": {"handlers": ["stderr"], "level": os.environ.get("DHARA_TEST_LOG_LEVEL", "INFO")},
         }
     )
+if context := os.environ.get("DHARA_TEST_DECIMALS"):
+    (decimal.DefaultContext if context == "default" else decimal.getcontext()).prec = 12
 if "COVERAGE_PROCESS_START" in os.environ:
     # Sent in place of SIGKILL when a test ends. coverage.py has patched `_exit()` to save its data first.
     signal.signal(signal.SIGXCPU, lambda *_: os._exit(128 + signal.SIGKILL))

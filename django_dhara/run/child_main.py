@@ -91,6 +91,7 @@ def main(socket: int, gate: int | None = None) -> None:
     isolation.watch_connections()
     capture.install()
     signals.send_signal(signals.child_started, None)
+    isolation.remember_decimal_context()
     isolation.close_all()  # tasks must not reuse connections that apps opened during setup
     for descriptor in {socket, gate or socket}:
         os.set_inheritable(descriptor, False)  # subprocesses started by tasks must not inherit it

@@ -59,6 +59,8 @@ class _ThreadState(threading.local):
 
 _thread_state = _ThreadState()
 _watching = False
+#: Each run gets a copy of this.
+_decimal_context = decimal.DefaultContext
 
 
 def watch_connections() -> None:
@@ -180,12 +182,23 @@ def make_thread_context(inherited: Context) -> Context:
     return context
 
 
+def remember_decimal_context() -> None:
+    """Have each run start with this thread's decimal context, if the project has changed it while starting up."""
+    global _decimal_context
+    usual_traps = {decimal.DivisionByZero, decimal.InvalidOperation, decimal.Overflow}
+    context = decimal.getcontext().copy()
+    context.clear_flags()
+    traps = {signal for signal, is_set in context.traps.items() if is_set}
+    is_usual = (context.prec, context.rounding, traps) == (28, decimal.ROUND_HALF_EVEN, usual_traps)
+    _decimal_context = decimal.DefaultContext if is_usual else context
+
+
 def reset_decimal_context() -> None:
     """Give this context a new decimal context.
 
     A copied context shares the original's decimal context, so a precision set by one function would affect the next.
     """
-    decimal.setcontext(decimal.Context())
+    decimal.setcontext(_decimal_context.copy())
 
 
 def before_run() -> None:

@@ -178,6 +178,7 @@ class Worker:
         isolation.watch_connections()
         capture.install()
         self._send_signal(signals.worker_started)
+        isolation.remember_decimal_context()
         signals.summaries_enabled.set()
         try:
             with self._waker.on_signals(self.on_signal), self._redirect_logs():

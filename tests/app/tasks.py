@@ -227,6 +227,14 @@ async def around_decimals(precision):
 
 
 @task
+def round_decimals(precision):
+    """Like `around_decimals`."""
+    found = decimal.getcontext().prec
+    decimal.getcontext().prec = precision
+    return found
+
+
+@task
 async def aorm_by_mistake():
     return Note.objects.count()
 

@@ -58,6 +58,15 @@ def test_a_decimal_precision_does_not_reach_the_next_coroutine(crew, database): 
         assert database.task(task)["result"] == 28
 
 
+@pytest.mark.parametrize(("context", "flags"), [("own", []), ("own", ["--processes", "1"]), ("default", [])])
+def test_each_run_starts_with_the_decimal_context_of_the_settings(crew, database, context, flags):
+    crew.start(*flags, DHARA_TEST_DECIMALS=context)
+    for function in ["round_decimals", "around_decimals"] * 2:
+        task = database.add(function, 2)
+        until(lambda task=task: database.states(task) == ["COMPLETED"])
+        assert database.task(task)["result"] == 12
+
+
 @pytest.mark.parametrize("count", [60, pytest.param(500, marks=pytest.mark.slow)])
 def test_connections_of_coroutines_are_closed(crew, database, count):  # J15
     crew.start("--async-concurrency", "8", DHARA_TEST_DATABASE='{"CONN_MAX_AGE": null}')
