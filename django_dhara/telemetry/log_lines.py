@@ -314,7 +314,7 @@ CELERY_LIMITS_ON_THREADS = _worker_event(
     WARNING,
     "%(count)d Celery task(s), such as %(function)s, have a time limit. On threads, a soft limit cannot interrupt "
     "sleep() or a socket call, and a hard limit cannot kill the function. Start the worker with --processes to stop "
-    "them as Celery does.",
+    "them.",
 )
 TRACER_FAILED = _worker_event(
     "tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span"

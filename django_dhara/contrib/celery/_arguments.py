@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from inspect import Parameter, Signature
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django_dhara.compat import signature
 from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
 from django_dhara.encoding import calls, typed
-from django_dhara.errors import PayloadTypeError
+from django_dhara.errors import Discard, PayloadError, PayloadTypeError
+from django_dhara.flows import inputs
+from django_dhara.tasks.after import MARK
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -99,4 +104,30 @@ def decode(
 
 
 def decode_from_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:
-    return decode(result.args, result.kwargs, _metadata.get_metadata(result))
+    args = with_input(UUID(result.id), result.args, has_started=result.started_at is not None)
+    return decode(args, result.kwargs, _metadata.get_metadata(result))
+
+
+def with_input(task: UUID, args: Sequence[Any], *, has_started: bool) -> Sequence[Any]:
+    """Return the stored arguments of a task, with the result of the previous step in place of its placeholder.
+
+    If that result is unavailable, a task that has started gets None. For any other task, it is left out.
+    """
+    first = args
+    while first and isinstance(first, list):
+        first = first[0]
+    if not (isinstance(first, dict) and first.keys() == {MARK}):
+        return args
+    with suppress(Discard, PayloadError, ValueError):  # the step has not succeeded, or its result is gone
+        if (value := load_input(task, args[0])) != args[0]:
+            return [value, *args[1:]]
+    return [None, *args[1:]] if has_started else args[1:]
+
+
+def load_input(task: UUID, placeholder: Any) -> Any:
+    """Return the encoded result of the previous step, or the results of the previous group."""
+    values = {
+        id_: result and SimpleNamespace(return_value=_lookup.stored_value(result))
+        for id_, result in _lookup.get_backend().read_inputs(task).items()
+    }
+    return inputs.filled([placeholder], values, "values")[0]

@@ -24,9 +24,14 @@ def get_run(context: Context) -> Run:
     return context._run  # noqa: SLF001 - Celery's request needs fields that the public context does not expose
 
 
+def get_progress(context: Context) -> Any:
+    """Return the progress that the run has reported last, which may not be stored yet."""
+    return json.loads(get_run(context).last_progress or "{}")
+
+
 def save_note(context: Context, **note: Any) -> None:
     """Save extra details in the run's progress data. If that fails, drop the details and let the run continue."""
-    progress = json.loads(get_run(context).last_progress or "{}")
+    progress = get_progress(context)
     if isinstance(progress, dict):
         earlier_note = progress[_KEY] if isinstance(progress.get(_KEY), dict) else {}
         with suppress(PayloadError, SoftTimeout):
@@ -35,7 +40,7 @@ def save_note(context: Context, **note: Any) -> None:
 
 def replace_progress(context: Context, progress: dict[str, Any]) -> None:
     """Report progress, and keep the run's note."""
-    previous = json.loads(get_run(context).last_progress or "{}")
+    previous = get_progress(context)
     context.progress(progress | {_KEY: previous[_KEY]} if isinstance(previous, dict) and _KEY in previous else progress)
 
 

@@ -134,6 +134,7 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     stored_result = _lookup.get_backend(task_result.backend).get_result(task_result.id)
     if stored_result.reason != _status.IGNORED_REASON:
         request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
+        request.args, request.kwargs = _arguments.decode_from_result(stored_result)
         expired = stored_result.reason == EXPIRED
         terminated = stored_result.started_at is not None and not expired
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from datetime import datetime, timedelta
 from socket import gethostname
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -38,7 +38,6 @@ from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupRe
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload, typed
 from django_dhara.errors import Cancel, PayloadError, Snooze
-from django_dhara.flows import inputs
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
@@ -61,9 +60,15 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     plain_form = typed.to_plain([args, kwargs]) if is_typed else None
     _publishing.publish_before_run(task, request, context)
 
+    original = request.retries, deepcopy(request.headers)
+
     def get_arguments() -> tuple[Any, Any] | None:
-        """Return the stored arguments, or None if the run has changed an object in them. Those are not copied."""
+        """Return the stored arguments, or None if the row cannot be used again.
+
+        That is so if the run has changed its `retries` or `headers`, or an object in the arguments, which is shared.
+        """
         is_intact = not is_typed or typed.to_plain([args, kwargs]) == plain_form
+        is_intact &= (request.retries, request.headers) == original
         return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
@@ -123,13 +128,8 @@ def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mappi
     run = _notes.get_run(context)
     if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
-    input_results = _lookup.get_backend().read_inputs(run.claim.id)
-    values = {
-        id_: result and SimpleNamespace(return_value=_lookup.stored_value(result))
-        for id_, result in input_results.items()
-    }
-    filled_args, _ = inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
-    return [filled_args[0], *args[1:]], kwargs
+    stored_args, _ = payload.decode(run.claim.payload)
+    return [_arguments.load_input(run.claim.id, stored_args[0]), *args[1:]], kwargs
 
 
 def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
@@ -153,17 +153,15 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if request.next_tries or state == states.RETRY:
         return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
-        return _encode_result(request, value)
+        return value
     if isinstance(value, Ignore):
         raise Cancel(_status.IGNORED_REASON)
-    if isinstance(value, Reject):
-        if value.requeue and _options.get_option(task, "acks_late"):
-            raise Snooze(_retries.REQUEUE_SECONDS)
-        _note_as_reported(task, request)  # Celery sends no `task_failure` for it
+    if isinstance(value, Reject) and value.requeue and _options.get_option(task, "acks_late"):
+        raise Snooze(_retries.REQUEUE_SECONDS)
     raise value
 
 
-def _encode_result(request: Context, value: Any) -> Any:
+def _encode_result(context: RunContext, value: Any) -> Any:
     try:
         encoded_value = _values.encode(
             value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result"
@@ -172,8 +170,8 @@ def _encode_result(request: Context, value: Any) -> Any:
         with suppress(RecursionError):
             value = _values.escape_tags(value)
         return value  # the worker stores it with a type note, or else logs a warning
-    if request.dhara is not None and (order := _order.build_note(encoded_value)):
-        _notes.save_note(request.dhara, order=order)
+    if order := _order.build_note(encoded_value):
+        _notes.save_note(context, order=order)
     return encoded_value
 
 
@@ -246,7 +244,7 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], opti
         state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagate_errors)
         if not (isinstance(value, Retry) and value.sig):
             break
-        args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1
+        args, kwargs, retries = value.sig.args, value.sig.kwargs, request.retries + 1
     if state == states.SUCCESS:
         _links.run_eager_callbacks(request, value)
     if state != states.FAILURE:
@@ -265,23 +263,35 @@ def _run_with_signals(
     """Run the function with its hooks and signals, and return what `finish` returns.
 
     Args:
-        finish: called with Celery's state and the function's return value or exception. It runs before `task_postrun`,
-            because the tasks that it enqueues need the state that receivers set up for the run, such as the tenant.
+        finish: called with Celery's state and the function's exception or return value, which a worker has encoded. It
+            runs before `task_postrun`, because the tasks that it enqueues need the state that receivers set up for the
+            run, such as the tenant.
     """
     limits = {name: request.get(name) or _options.get_option(task, name) for name in ("time_limit", "soft_time_limit")}
     request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
     signal_kwargs = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
     token = _state.calls.set((*_state.calls.get(), (task, request)))
+    _state.running[id_ := request.id] = request
     state = value = None
     try:
         signals.task_prerun.send(task, **signal_kwargs)
         state, value = _call(task, request, propagates)
+        outcome = value
+        if state == states.SUCCESS:
+            if request.dhara:  # before the hooks, which must not be able to change the result
+                outcome = _encode_result(request.dhara, value)
+            _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
+            signals.task_success.send(task, result=value)
         if state in states.READY_STATES:
             _hook(request, task.after_return, state, value, request.id, request.args, request.kwargs, None)
-        return finish(state, value)
+        return finish(state, outcome)
     finally:
-        signals.task_postrun.send(task, **signal_kwargs, retval=value, state=state)
-        _state.calls.reset(token)
+        try:
+            signals.task_postrun.send(task, **signal_kwargs, retval=value, state=state)
+        finally:
+            _state.calls.reset(token)
+            if _state.running.get(id_) is request:  # its retry may have started already
+                _state.running.pop(id_, None)
 
 
 def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
@@ -297,8 +307,6 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
         if propagates:
             raise
         return _report_error(task, request, error), error
-    _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
-    signals.task_success.send(task, result=value)
     return states.SUCCESS, value
 
 
@@ -319,13 +327,9 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
     # If the worker has given up on the run, it sends the signal itself.
     if not (request.dhara and _notes.get_run(request.dhara).abandoned):
         signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
-        _note_as_reported(task, request)
+        if request.dhara and signals.task_failure.has_listeners(task):
+            _notes.save_note(request.dhara, reported=True)
     return states.FAILURE
-
-
-def _note_as_reported(task: Task, request: Context) -> None:
-    if request.dhara and signals.task_failure.has_listeners(task):
-        _notes.save_note(request.dhara, reported=True)
 
 
 def _hook(request: Context, hook: Callable[..., object], *arguments: Any) -> None:

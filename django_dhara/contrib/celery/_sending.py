@@ -241,7 +241,7 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
             _arguments.build_order_note(task, stored_args, stored_kwargs),
         ),
     )
-    if position.continues and options.get("retries") and isinstance(native, NativeTask):
+    if position.continues and "retries" in options and isinstance(native, NativeTask):
         native = replace(native, unique=None)  # otherwise the retry would count as a duplicate of the running task
     return Call(native, (*position.inputs, *stored_args), stored_kwargs)
 

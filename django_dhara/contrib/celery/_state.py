@@ -62,6 +62,8 @@ declared = Declarations()
 app_class: Any = None
 #: The stack of (task, request) pairs for the calls in progress in this thread, with the innermost call last.
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())
+#: The requests that are running in this process, by their ids.
+running: dict[str, Context] = {}
 
 
 def get_current_app() -> Celery:

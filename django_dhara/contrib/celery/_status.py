@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.access.redaction import is_redacting
-from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
+from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _order, _state, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
@@ -61,7 +61,9 @@ def revoked_status(source: TaskResult) -> Status:
 
 def _reported_status(source: TaskResult, default: str | None = None) -> Status | None:
     """Return the status that the function last reported with `update_state`."""
-    progress = source.progress if isinstance(source.progress, dict) else {}
+    request = _state.running.get(_metadata.get_celery_id(source))
+    progress = (request and request.dhara and _notes.get_progress(request.dhara)) or source.progress
+    progress = progress if isinstance(progress, dict) else {}
     state = progress.get("state") or default
     meta = _order.apply_note(progress.get("meta"), progress.get("order"))
     return Status(state, _lookup.decode(meta), source=source) if state else None

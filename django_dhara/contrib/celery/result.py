@@ -116,10 +116,12 @@ class AsyncResult:
         return native.task.module_path if (native := self.native) else None
 
     @property
+    @blocking
     def args(self) -> list[Any] | None:
         return _arguments.decode_from_result(native)[0] if (native := self.native) else None
 
     @property
+    @blocking
     def kwargs(self) -> dict[str, Any] | None:
         return _arguments.decode_from_result(native)[1] if (native := self.native) else None
 

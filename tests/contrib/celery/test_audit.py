@@ -24,7 +24,7 @@ from django_dhara.signals import child_started
 
 LAYER = celery.__name__
 HEAD = f"""
-import dataclasses, datetime, os, pathlib, typing
+import asyncio, dataclasses, datetime, os, pathlib, typing
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
 from {LAYER} import Task, chain, chord, current_app as app, current_task, group
@@ -151,6 +151,11 @@ shared_task(base=Base, log=None)(lambda: 1)
     schedules.crontab(hour=randrange(24))  # W143
     schedules.crontab(minute=int(other), nowfun=lambda: datetime.datetime.now())
     os.chdir("/")  # W147
+    asyncio.get_event_loop()  # W147
+    try: ...
+    except (OSError, exceptions.SoftTimeLimitExceeded): ...  # W143
+    except KeyError: ...
+    except: ...
     AsyncResult(other).state == states.PENDING  # W143
     app.control.terminate(other)  # W147
 def poll(id):

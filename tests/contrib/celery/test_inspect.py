@@ -8,7 +8,7 @@ from django.db.models.functions import Now
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.models import Task as Row
 from django_dhara.models import Worker
-from django_dhara.testing import run_all
+from django_dhara.testing import run_all, run_one
 
 
 @pytest.fixture(autouse=True)
@@ -42,6 +42,13 @@ def test_query_task_finds_active_and_scheduled_tasks(inspect, add, workers):
         "web-1": {"mine": ["active", inspect.active()["web-1"][0]]},
     }
     assert found["web-1"]["mine"][1].items() >= {"args": [1, 2], "acknowledged": True, "worker_pid": 11}.items()
+
+
+def test_a_running_step_is_listed_with_the_result_that_it_got(inspect, add, echo, workers):
+    step = (echo.s(1) | add.s(2)).delay()
+    run_one()
+    start(step, workers[1])
+    assert [task["args"] for task in inspect.active()["web-1"]] == [[1, 2]]
 
 
 def test_revoked_lists_what_was_revoked_or_has_expired_lately(app, inspect, echo, workers):

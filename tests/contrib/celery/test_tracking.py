@@ -262,16 +262,14 @@ def test_progress_that_uses_the_key_of_the_note_does_not_fail_the_task(app, db):
     assert [*result.get()] == ["bb", "a"]
 
 
-def test_a_rejected_task_has_not_failed(app, heard):
-    class Spam(Reject): ...
-
+def test_a_rejected_task_has_failed(app, heard):
     @app.task
     def reject():
-        raise Spam
+        raise Reject("spam")
 
     result = reject.delay()
     run_all()
-    assert heard == {result.id: STARTED}
+    assert heard == {result.id: [*STARTED, "failure"]}
 
 
 @pytest.mark.parametrize(

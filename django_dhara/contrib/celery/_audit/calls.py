@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import os
 import signal
 from collections.abc import Iterator
@@ -35,7 +36,7 @@ from django_dhara.tasks import registry
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
 _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
-_PROCESS_WIDE = (os.chdir, signal.alarm, signal.setitimer, signal.signal)
+_PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
 _INSPECTIONS = {"reserved": "is always empty", "stats": "includes no task counts or broker details"}
 #: Functions whose results differ between workers.
 _VARYING = ("choice", "gethostname", "getpid", "hash", "now", "randbelow", "randint", "random", "randrange", "uniform")
@@ -192,6 +193,12 @@ def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
         yield Finding("W143", difference, "Use a fixed time, or derive it from a setting.")
 
 
+def check_soft_limit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
+    if node.type and "SoftTimeLimitExceeded" in ast.unparse(node.type):
+        difference = "A soft time limit does not interrupt a query, so the hard limit may come first."
+        yield Finding("W143", difference, "If a query of this task can be slow, set PostgreSQL's statement_timeout.")
+
+
 def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Finding]:
     if isinstance(node, ast.Call):
         is_shared = any(module.value(node.func) is function for function in _PROCESS_WIDE)
@@ -248,5 +255,6 @@ RULES = (
     (ast.Call, check_connection),
     (ast.Raise | ast.Expr, check_rollback),
     (ast.FunctionDef, check_override),
+    (ast.ExceptHandler, check_soft_limit),
     (ast.Attribute | ast.Call, check_threads),
 )

@@ -235,7 +235,7 @@ def _get_celery_id(row: Any) -> str:
 
 
 def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str, Any]:
-    args, kwargs = _redact_arguments(row) if safe else _arguments.decode(row.payload["args"], row.payload["kwargs"])
+    args, kwargs = _redact_arguments(row) if safe else _decode_arguments(row)
     is_running, task = row.state == State.RUNNING, _state.declared.tasks.get(row.function)
     priority = row.priority * (_options.priority_sign(task) if task else 1)
     return {
@@ -250,6 +250,11 @@ def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str
         "delivery_info": {"exchange": "", "routing_key": row.queue, "priority": priority, "redelivered": row.lost > 0},
         "worker_pid": worker.pid if is_running else None,
     }
+
+
+def _decode_arguments(row: Any) -> tuple[Any, Any]:
+    args = _arguments.with_input(row.id, row.payload["args"], has_started=row.state == State.RUNNING)
+    return _arguments.decode(args, row.payload["kwargs"])
 
 
 def _redact_arguments(row: Any) -> tuple[str, str]:

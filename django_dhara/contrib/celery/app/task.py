@@ -292,15 +292,18 @@ class Task:
         Raises:
             NotSupported: `state` is a final state, or `task_id` names another task.
         """
-        if state in states.READY_STATES or task_id not in (None, self.request.id):
+        request = self.request
+        if task_id is not None and _state.get_current_task() is None:  # a thread that the function has started
+            request = _state.running.get(task_id, request)
+        if state in states.READY_STATES or task_id not in (None, request.id):
             raise NotSupported(
                 f"{self.name} called update_state(state={state!r}), but a task can only report its own progress. "
                 "To end the task, return a value or raise an exception. Store permanent state in a model."
             )
-        if self.request.dhara is not None:
+        if request.dhara is not None:
             progress = {"state": state, "meta": _values.encode(meta, "meta")}
             order = _order.build_note(progress["meta"])
-            _notes.replace_progress(self.request.dhara, progress | {"order": order} if order else progress)
+            _notes.replace_progress(request.dhara, progress | {"order": order} if order else progress)
 
     # ------------------------------------------------------------------------------------------------------------ hooks
 

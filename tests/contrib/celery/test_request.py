@@ -1,0 +1,115 @@
+"""What a function and its hooks read from their request, and what happens when they change it."""
+
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+
+import pytest
+
+from django_dhara import Unique
+from django_dhara.contrib.celery import Task, _state, chord, signals
+from django_dhara.contrib.celery.exceptions import NotSupported
+from django_dhara.testing import run_all
+
+ORDER = {"zebra": Decimal("9.90"), "a": 1}
+
+
+@pytest.fixture
+def seen_by_errback(app):
+    seen = []
+    app.task(name="errback")(lambda request, error, traceback: seen.append(request.args))
+    return seen
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_a_failed_step_shows_the_result_that_it_got(app, either_backend, echo, fail, seen_by_errback, is_group):
+    flow = chord([echo.s(ORDER)], fail.s("own")) if is_group else echo.s(ORDER) | fail.s("own")
+    result = flow.on_error(app.signature("errback")).delay()
+    assert result.args == ["own"]
+    run_all()
+    assert repr(seen_by_errback) == repr([result.args]) == repr([[[ORDER] if is_group else ORDER, "own"]])
+
+
+def test_a_step_that_never_got_a_result_shows_only_its_own_arguments(app, either_backend, echo, fail, seen_by_errback):
+    result = chord([echo.s(1), fail.s()], fail.s(ORDER)).on_error(app.signature("errback")).delay()
+    run_all()
+    assert seen_by_errback == [result.args] == [[ORDER]]
+
+
+def test_a_revoked_step_shows_only_its_own_arguments(transactional_db, add, echo):
+    seen = []
+    signals.task_revoked.connect(lambda request, **named: seen.append(request.args))
+    (echo.s(1) | add.s(Decimal(2))).delay().revoke()
+    assert seen == [[Decimal(2)]]
+
+
+def test_a_deleted_result_keeps_its_place_among_the_arguments(db, add, echo):
+    result = (echo.s(1) | add.s(2)).delay()
+    run_all()
+    result.parent.forget()
+    assert result.args == [None, 2]
+
+
+def test_a_function_reads_back_the_state_that_it_has_just_reported(app, either_backend):
+    @app.task(bind=True)
+    def count(self):
+        for _ in range(5):
+            info = self.AsyncResult(self.request.id).info or {}
+            self.update_state(state="PROGRESS", meta={"done": info.get("done", 0) + 1})
+        return self.AsyncResult(self.request.id).info
+
+    result = count.apply_async(task_id="import-7")
+    run_all()
+    assert (result.get(), _state.running) == ({"done": 5}, {})
+
+
+def test_a_thread_of_the_function_can_report_its_state(app, either_backend):
+    @app.task(bind=True)
+    def upload(self):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(self.update_state, self.request.id, "PROGRESS", {"sent": 1}).result()
+            with pytest.raises(NotSupported):
+                pool.submit(self.update_state, "another", "PROGRESS").result()
+        return self.AsyncResult(self.request.id).state
+
+    result = upload.delay()
+    run_all()
+    assert result.get() == "PROGRESS"
+
+
+@pytest.mark.parametrize("way", ["apply", "apply_async"])
+@pytest.mark.parametrize("dhara", [{}, {"unique": Unique()}])
+def test_a_retry_that_the_function_does_not_count_uses_up_none(app, either_backend, way, dhara):
+    runs = []
+
+    @app.task(bind=True, max_retries=2, dhara=dhara)
+    def send(self):
+        runs.append(self.request.retries)
+        if len(runs) < 6:
+            self.request.retries -= 1
+            raise self.retry(countdown=0)
+        return "sent"
+
+    result = getattr(send, way)()
+    run_all()
+    assert (result.get(), runs) == ("sent", [0] * 6)
+
+
+def test_a_retry_gets_the_headers_as_the_function_has_left_them(app, either_backend):
+    @app.task(bind=True)
+    def count(self):
+        self.request.headers["seen"].append(self.request.retries)
+        return self.request.headers if self.request.retries == 2 else self.retry(countdown=0)
+
+    result = count.apply_async(headers={"seen": []})
+    run_all()
+    assert result.get() == {"seen": [0, 1, 2]}
+
+
+def test_a_hook_cannot_change_the_result(app, either_backend, echo):
+    class Changing(Task):
+        def on_success(self, retval, *rest):
+            retval["extra"] = 1
+
+    result = (app.task(base=Changing)(lambda: {"a": 1}).s() | echo.s()).delay()
+    run_all()
+    assert result.get() == result.parent.get() == {"a": 1}
