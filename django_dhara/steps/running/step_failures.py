@@ -305,9 +305,8 @@ class Failures:
 
     def _mark(self, name: str, handling: Handling) -> None:
         """Store that a step follows an exception of plain code. That cannot be replayed, so a replay is checked."""
-        self._steps.insert(
-            record := failures.to_record(failures.BEFORE + name, handling.error, self._place_of(handling))
-        )
+        record = failures.to_record(failures.BEFORE + name, handling.error, self._place_of(handling))
+        self._steps.insert(record)
         self._steps.committed(record, may_interrupt=False)
         self._reach(record.name)
 
@@ -416,23 +415,19 @@ class Failures:
 
     def check_return(self) -> None:
         """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
-        may_complete = self._steps.is_loaded and self._steps.decision.refusal() is None
-        if may_complete and (divergence := self.divergence("returns") or self.path.check("returns")):
+        if self._may_refuse() and (divergence := self.divergence("returns") or self.path.check("returns")):
             self._steps.decision.refuse(StepError(divergence))
         if self.interruption is not None and self._latest is None and not self._steps.run.canceled:
             self._refuse_interruption(self.interruption)
 
     def check_cancel(self, cancel: Cancel) -> None:
         """Like a return, a `Cancel` in front of stored steps may leave their work half done."""
-        steps = self._steps
-        is_own = not steps.run.canceled and cancel.args != (EXPIRED,)  # the Celery layer raises that one
-        if (
-            is_own
-            and steps.is_loaded
-            and steps.decision.refusal() is None
-            and (problem := self.path.check_replay("raises Cancel"))
-        ):
-            steps.decision.refuse(StepError(problem)).__cause__ = cancel
+        is_own = not self._steps.run.canceled and cancel.args != (EXPIRED,)  # the Celery layer raises that one
+        if is_own and self._may_refuse() and (problem := self.path.check_replay("raises Cancel")):
+            self._steps.decision.refuse(StepError(problem)).__cause__ = cancel
+
+    def _may_refuse(self) -> bool:
+        return self._steps.is_loaded and self._steps.decision.refusal() is None
 
     def explain_detour(self, mistake: StepError) -> None:
         """If the function has made a mistake on a path that it should not have taken, say that too."""
