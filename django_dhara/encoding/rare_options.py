@@ -25,6 +25,8 @@ RUN_NOW = "run_now"
 RESULT_TYPE = "result_type"
 #: The metadata key that holds the history of corrections; see `access/corrections.py`.
 CORRECTIONS = "corrections"
+#: The errors from reading an option. Another program may have written the row.
+_MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 
 
 def added(metadata: str | None, task: object) -> str | None:
@@ -51,13 +53,7 @@ def read(metadata: str | None, name: str) -> float | None:
     try:
         value: Any = json.loads(metadata)[OPTIONS_KEY][name]
         return float(value) if value > 0 else None
-    except (
-        ArithmeticError,
-        LookupError,
-        RecursionError,
-        TypeError,
-        ValueError,
-    ):  # another program may have written the row
+    except _MALFORMED:
         return None
 
 
@@ -67,7 +63,7 @@ def replace_key(metadata: str | None) -> bytes | None:
         return None
     try:
         return bytes.fromhex(json.loads(metadata)[OPTIONS_KEY][REPLACE_KEY])
-    except (LookupError, RecursionError, TypeError, ValueError):
+    except _MALFORMED:
         return None
 
 
@@ -94,7 +90,7 @@ def retention(metadata: Any) -> Retention:
 def is_corrected(metadata: Any) -> bool:
     """Return whether a row's metadata, parsed or as JSON text, has a history of corrections."""
     if isinstance(metadata, str) and f'"{CORRECTIONS}"' in metadata:
-        with suppress(RecursionError, ValueError):  # another program may have written the row
+        with suppress(*_MALFORMED):
             metadata = json.loads(metadata)
     return _get(metadata, CORRECTIONS) is not None
 
