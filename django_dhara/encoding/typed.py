@@ -293,14 +293,12 @@ class _Converter:
         name = _find_class("dataclass", cls, annotation)
         if name is None:
             raise _not_annotated(cls, annotation, "dataclasses.asdict(value)")
-        names = [field.name for field in fields(cls)]
         for field in cls.__dataclass_fields__.values():
             if "INITVAR" in repr(field._field_type) and field.default is MISSING:  # noqa: SLF001 - not exposed otherwise
                 reason = f"{class_name(cls)} cannot be rebuilt without its InitVar {field.name!r}; give that a default"
                 raise Refused(reason, PayloadTypeError)
-        plain, notes = self._convert_fields(
-            value, [attribute for attribute in names if hasattr(value, attribute)], annotation, depth
-        )
+        names = [field.name for field in fields(cls) if hasattr(value, field.name)]
+        plain, notes = self._convert_fields(value, names, annotation, depth)
         return plain, ["dataclass", name, notes]
 
     def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
