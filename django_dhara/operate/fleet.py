@@ -101,19 +101,12 @@ def send_command(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Wo
     eligible_statuses = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
     with transaction.atomic(using=alias):
         # If two users send a command at once, the second waits for this lock and then finds the first user's command.
-        rows = (
-            workers(alias)
-            .filter(pk__in=list(ids), status__in=eligible_statuses)
-            .order_by("pk")
-            .select_for_update(no_key=True)
-        )
-        workers_by_id = {worker.pk: worker for worker in rows}
+        rows = workers(alias).filter(pk__in=list(ids), status__in=eligible_statuses)
+        workers_by_id = {worker.pk: worker for worker in rows.order_by("pk").select_for_update(no_key=True)}
         commands = Command.objects.using(alias)
         pending_commands = commands.filter(worker_id__in=list(workers_by_id), verb=verb, answered_at__isnull=True)
-        recipients = [
-            workers_by_id[id_]
-            for id_ in workers_by_id.keys() - set(pending_commands.values_list("worker_id", flat=True))
-        ]
+        pending_ids = set(pending_commands.values_list("worker_id", flat=True))
+        recipients = [workers_by_id[id_] for id_ in workers_by_id.keys() - pending_ids]
         commands.bulk_create([Command(worker_id=worker.pk, verb=verb) for worker in recipients])
         for backend, queue in {
             (worker.backend, next(iter(parse_queue_names(worker.queues)), "")) for worker in recipients

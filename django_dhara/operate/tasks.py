@@ -241,7 +241,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "retry_from": partial(_retry_all_from, database),
         "run_now": transitions.run_now_all,
         "skip_sleep": transitions.skip_sleep_all,
-        "copy": _copy_all,
+        "copy": lambda execute, ids, wait: transitions.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait),
         "change_queue": transitions.change_queue_all,
         "change_priority": transitions.change_priority_all,
         "snooze": transitions.snooze_all,
@@ -351,13 +351,6 @@ def _retry_all_from(database: str, execute: Any, ids: Sequence[UUID], *, step: s
             with lock_tasks(database, [id_], "UPDATE"):
                 forget_failure(database, id_, step)
     return tally
-
-
-def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
-
-    from django_dhara.operate import transitions
-
-    return transitions.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
 
 
 def _announce_copies(database: str, ids: Sequence[UUID]) -> None:

@@ -305,16 +305,15 @@ def _apply_change(
     execute: Execute, statement: str, ids: Sequence[UUID], applies: str, *, wait: bool, **extra_parameters: object
 ) -> Tally:
     tally = Tally({})
-    changed_ids = set()
     parameters = {"id": ids, **extra_parameters}
     statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", followers_cte=FOLLOWERS_PLACEHOLDER)
     statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)
     for id_, action, backend, queue in rows:
         tally.changed.setdefault(action, []).append(id_)
-        changed_ids.add(id_)
         if queue is not None:
             tally.wake.add((backend, queue))
+    changed_ids = {id_ for id_, *_ in rows}
     if unchanged_ids := [id_ for id_ in ids if id_ not in changed_ids]:
         _count_unchanged(execute, tally, applies, {**parameters, "id": unchanged_ids})
     return tally
