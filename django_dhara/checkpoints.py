@@ -139,11 +139,9 @@ def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     callback = _Callback(checkpoint, connection, connection.savepoint_state)
     # A loop may save thousands of checkpoints in one transaction, so each new checkpoint replaces the previous one. If
     # a savepoint was created in between, both are kept, because the transaction could roll back to it.
-    last_callback = connection.run_on_commit[-1][1] if connection.run_on_commit else None
-    is_only_connection = isinstance(
-        last_callback, _Callback
-    ) and checkpoint.waits_for == last_callback.checkpoint.waits_for == [connection]
-    if is_only_connection and last_callback and last_callback.savepoints == callback.savepoints:
+    last_callback: Any = connection.run_on_commit[-1][1] if connection.run_on_commit else None
+    is_previous = isinstance(last_callback, _Callback) and last_callback.savepoints == callback.savepoints
+    if is_previous and checkpoint.waits_for == last_callback.checkpoint.waits_for == [connection]:
         connection.run_on_commit.pop()
     if connection.in_atomic_block:
         connection.on_commit(callback)
