@@ -129,11 +129,16 @@ def _insert_and_announce(backend: DharaBackend, rows: list[Row]) -> None:
             for row in rows:
                 row.metadata = tracing.with_carrier(row.metadata, carrier)
             _insert_all(connection, backend, rows)
-    _announce_enqueued(connection, backend, rows)
+    if has_active_receivers(task_enqueued, logging.DEBUG):
+        for result in Enqueued(backend, rows):
+            if not result.duplicate:
+                send_signal(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 
 def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    if not any(map(_needs_transaction, rows)):
+    needs_transaction = any(row.twin_key is not None or row.awaits is not None for row in rows)
+    if not needs_transaction:
         _insert_rows(connection, backend, rows)
         return
     with explain_isolation_errors(), transaction.atomic(using=connection.alias):
@@ -147,10 +152,6 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # a duplicate of another call in this bulk enqueue
             row.result = copy_as_duplicate(_build_result(backend, first[row.twin_key]))
-
-
-def _needs_transaction(row: Row) -> bool:
-    return row.twin_key is not None or row.awaits is not None
 
 
 def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
@@ -369,14 +370,6 @@ def _build_result(backend: DharaBackend, row: Row) -> TaskResult:
     result = results.new_task_result(task, row.id, now, row.encoded, backend.alias, row.state)
     object.__setattr__(result, "committed", row.committed)
     return result
-
-
-def _announce_enqueued(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    if has_active_receivers(task_enqueued, logging.DEBUG):
-        for result in Enqueued(backend, rows):
-            if not result.duplicate:
-                send_signal(task_enqueued, type(backend), task_result=result)
-    on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 
 #: The name of an attribute that we set on Django's connection. It counts the tasks enqueued since the last commit.
