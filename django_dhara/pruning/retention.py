@@ -95,13 +95,10 @@ def count_unneeded(execute: Execute, section: Section) -> int:
     return int(execute(statement, section.parameters)[0][0])
 
 
-_LOCK_SECTION = f"""SELECT id, timezone('UTC', {KEPT_UNTIL}) FROM dhara_task
-WHERE {KEPT_UNTIL} >= timezone('UTC', to_timestamp(%(since)s::float8)) AND /* condition */
-ORDER BY {KEPT_UNTIL} LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
-
-
 def _lock_sql(section: Section, condition: str) -> str:
-    return _LOCK_SECTION.replace("/* condition */", f"{section.condition} AND {condition}")
+    return f"""SELECT id, timezone('UTC', {KEPT_UNTIL}) FROM dhara_task
+WHERE {KEPT_UNTIL} >= timezone('UTC', to_timestamp(%(since)s::float8)) AND {section.condition} AND {condition}
+ORDER BY {KEPT_UNTIL} LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
 
 
 def prune_batch(execute: Execute, section: Section, *, limit: int, since: float = -inf) -> RemovalResult:
@@ -110,8 +107,7 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
     Args:
         since: the previous batch's `last_ended`, which is the time at which its last task's `keep` period ended.
     """
-    is_removable = f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND {IS_REMOVABLE}"
-    lock_query = _lock_sql(section, is_removable)
+    lock_query = _lock_sql(section, f"NOT {IS_PINNED} AND {_PARTS_HAVE_ENDED} AND {IS_REMOVABLE}")
     return remove_tasks(execute, "prune", lock_query, {**section.parameters, "limit": limit, "since": since})
 
 
