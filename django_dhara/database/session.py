@@ -134,17 +134,10 @@ class Session:
         if self._connection is not None:
             return
         try:
-            connection = _connect(self)
+            self._connection = _connect(self)
         except Disconnected:
             counters.DATABASE_ERRORS.add(self._metric_label, "connect")
             raise
-        try:
-            _configure_session(connection)
-        except (psycopg.Error, OSError) as error:
-            connection.close()
-            counters.DATABASE_ERRORS.add(self._metric_label, "connect")
-            raise Disconnected(one_line(error)) from error
-        self._connection = connection
         counters.CONNECTS.add(self._metric_label)
 
     def execute(self, statement: str, parameters: Mapping[str, Any] | None = None) -> Sequence[tuple[Any, ...]]:
@@ -277,6 +270,11 @@ def _connect(session: Session) -> _Connection:
     # Django's own timestamp loader is written in Python and would account for most of the time that a claim takes; see
     # `results.to_django_datetime`.
     connection.adapters.register_loader("timestamptz", TimestamptzLoader)
+    try:
+        _configure_session(connection)
+    except (psycopg.Error, OSError) as error:
+        connection.close()
+        raise Disconnected(one_line(error)) from error
     return connection
 
 
