@@ -342,6 +342,4 @@ def _offset_hint(name: str) -> str:
     )
 
 
-@lru_cache(maxsize=10_000)
-def _cached_cron(line: str, zone: tzinfo) -> Cron:
-    return Cron(line, zone)
+_cached_cron = lru_cache(maxsize=10_000)(Cron)

@@ -259,12 +259,8 @@ def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> 
     keys = {unique_keys.lookup_key(row) for plan in plans for row in plan.rows.values() if row.unique}
     existing_tasks = unique_keys.find(execute, None, list(keys), lock=False) if keys else {}
     try:
-        return _write_slots(
-            execute,
-            backend,
-            [plan for plan in plans if _extend_existing(execute, plan, existing_tasks)],
-            existing_tasks,
-        )
+        ready_plans = [plan for plan in plans if _extend_existing(execute, plan, existing_tasks)]
+        return _write_slots(execute, backend, ready_plans, existing_tasks)
     except Exception as error:
         if keys and getattr(error.__cause__ or error, "sqlstate", None) == _LOCK_TIMEOUT:
             return None
@@ -303,9 +299,8 @@ def _write_slots(
         ],
     }
     parameters: dict[str, Any] = {name: array(values) for name, values in params.items()}
-    parameters |= column_parameters([*map(task_rows.new_task, rows)]) | unique_keys.assignment_parameters(
-        assignments, existing_tasks
-    )
+    parameters |= column_parameters([*map(task_rows.new_task, rows)])
+    parameters |= unique_keys.assignment_parameters(assignments, existing_tasks)
     returned_rows = execute(_TICK, {**parameters, "backend": backend, "parent": None})
     return TickResult(
         [StartedTask(*row) for row in returned_rows if row[0] is not None], has_advanced=bool(returned_rows)

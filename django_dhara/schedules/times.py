@@ -190,16 +190,9 @@ def _periods_in_year(zone: tzinfo, year: int) -> tuple[Period, ...]:
 
 def _build_period(zone: tzinfo, start: datetime, end: datetime) -> Period:
     previous_offset, offset = _utc_offset(zone, start - SECOND), _utc_offset(zone, start)
-    wall_start, previous_wall_time = (
-        (start + utc_offset).replace(tzinfo=None) for utc_offset in (offset, previous_offset)
-    )
-    return Period(
-        start,
-        end,
-        offset,
-        wall_start,
-        previous_wall_time if abs(offset - previous_offset) <= MAX_DST_SHIFT else wall_start,
-    )
+    shown, shift = (start + offset).replace(tzinfo=None), offset - previous_offset
+    pending = shown - shift if abs(shift) <= MAX_DST_SHIFT else shown
+    return Period(start, end, offset, shown, pending)
 
 
 def _find_clock_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
