@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
+from django_dhara.tasks.parameters import parameters_of
 
 #: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with
 #: `**kwargs`.
@@ -51,7 +52,7 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     try:
         cached.signature.bind(*context, *args, **kwargs)
     except TypeError as error:
-        displayed_signature = _without_context(cached.signature) if task.takes_context else cached.signature
+        displayed_signature = cached.signature.replace(parameters=parameters_of(task))
         hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, displayed_signature) else ""
         raise ArgumentsError(f"{task.module_path}{displayed_signature}: {error}.{hint}") from None
     if check := value_checks.get(task.func):
@@ -67,8 +68,3 @@ _MISPLACED_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue"
 
 def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
     return not _MISPLACED_OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
-
-
-def _without_context(full: Signature) -> Signature:
-    """Return the signature without the `context` parameter, which the worker supplies."""
-    return full.replace(parameters=[*full.parameters.values()][1:])
