@@ -419,12 +419,8 @@ def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:
 
 def _copy_call_values(existing: Entry, source: Entry) -> None:
     """Copy the fields that can change when a duplicate call is merged into a waiting task."""
-    existing.args, existing.kwargs, existing.run_at, existing.expires_at = (
-        source.args,
-        source.kwargs,
-        source.run_at,
-        source.expires_at,
-    )
+    existing.args, existing.kwargs = source.args, source.kwargs
+    existing.run_at, existing.expires_at = source.run_at, source.expires_at
     claim = source.claim
     existing.claim = replace(existing.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
 

@@ -70,12 +70,10 @@ def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
 def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
     """Return a (topic, arguments) pair for every event in the backend that this topic uses."""
     alias = topic.backend if isinstance(topic, Topic) else "default"
-    return [event for shard in expand(alias) for event in _backend_events(shard)]
-
-
-def _backend_events(alias: str) -> list[tuple[str, dict[str, Any]]]:
-    backend = get_backend(alias)
-    return backend.events if isinstance(backend, MemoryBackend) else _database_events(backend)
+    events = []
+    for backend in map(get_backend, expand(alias)):
+        events += backend.events if isinstance(backend, MemoryBackend) else _database_events(backend)
+    return events
 
 
 def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:

@@ -331,10 +331,8 @@ def _apply_outcome(entry: Entry, outcome: Outcome, max_interrupted: int) -> None
         entry.reason = outcome.reason
     if entry.state in QUEUED and not is_interrupted:  # an interrupted task keeps its position in the queue
         entry.run_at = timezone.now() + min(timedelta(seconds=getattr(outcome, "delay", 0.0)), MAX_DELAY)
-    if (
-        wait := entry.wait
-    ) and wait.deadline:  # the delay is measured by another clock, which a test may not have frozen
-        entry.run_at = wait.deadline
+    if (wait := entry.wait) and wait.deadline:
+        entry.run_at = wait.deadline  # the delay is measured by another clock, which a test may not have frozen
     entry.finished_at = timezone.now() if entry.state in FINAL else None
 
 

@@ -224,11 +224,6 @@ def _allows_queries(database: str) -> bool:
     """Return whether the test can use the database. If it cannot, a query of the function raises the same error."""
     try:
         connections[database].cursor().close()
-    except (
-        AssertionError,
-        RuntimeError,
-        ImproperlyConfigured,
-        OperationalError,
-    ):  # the first two block access in tests
-        return False
+    except (AssertionError, RuntimeError, ImproperlyConfigured, OperationalError):
+        return False  # the first two block access in tests
     return True

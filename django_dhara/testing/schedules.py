@@ -137,13 +137,8 @@ def _assert_has_schedule(
     encoded = encode_call(registry.known(path), args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
     if not any(_schedule_matches(schedule, when, arguments) for schedule in matches):
-        expected = (
-            _format_recurrence(when, arguments)
-            if when
-            else f"a schedule with {arguments}"
-            if arguments
-            else "a schedule"
-        )
+        any_schedule = f"a schedule with {arguments}" if arguments else "a schedule"
+        expected = _format_recurrence(when, arguments) if when else any_schedule
         listing = "".join(
             f"\n  {schedule.name}: {_format_recurrence(schedule.recurrence, schedule.arguments)}"
             for schedule in matches

@@ -153,7 +153,12 @@ class _SavedTransaction:
         callbacks: list[Any] = self.connection.run_on_commit[self.hooks :]
         del self.connection.run_on_commit[self.hooks :]
         for _, hook, robust in callbacks:
-            _call_hook(hook, robust=robust)
+            try:
+                hook()
+            except Exception:
+                if not robust:
+                    raise
+                logger.exception("An on_commit() callback raised")
 
     def restore(self, function: str) -> bool:
         """Restore the transaction as it was before the call. Returns False if it no longer exists."""
@@ -201,12 +206,3 @@ def _as_test_block(block: Any) -> Any:
 def _has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
     is_open = connection.connection is not None
     return connection.in_atomic_block or (is_open and connection.autocommit != connection.settings_dict["AUTOCOMMIT"])
-
-
-def _call_hook(hook: Callable[[], Any], *, robust: bool) -> None:
-    try:
-        hook()
-    except Exception:
-        if not robust:
-            raise
-        logger.exception("An on_commit() callback raised")

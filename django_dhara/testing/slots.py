@@ -80,7 +80,7 @@ class DatabaseSchedule:
 
     def go_to(self, moment: datetime) -> None:
         history = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
-        history.filter(slot__gt=self._to_django_time(moment)).delete()
+        history.filter(slot__gt=to_django_datetime(moment, self._database)).delete()
         last = history.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
         self._set_next_slot(self.recurrence.after(moment), last_slot=last)
 
@@ -101,7 +101,7 @@ class DatabaseSchedule:
 
     def _set_next_slot(self, slot: datetime | None, **columns: Any) -> None:
         """Save the schedule's next slot (scheduled time) without jitter, along with any other given columns."""
-        self._row.next_slot = self._row.due_at = self._to_django_time(slot)
+        self._row.next_slot = self._row.due_at = to_django_datetime(slot, self._database)
         for name, value in columns.items():
             setattr(self._row, name, value)
         self._row.save(using=self._database, update_fields=["next_slot", "due_at", *columns])
@@ -111,9 +111,6 @@ class DatabaseSchedule:
         tasks: dict[Any, TaskResult] = {row.id: result for row, result in results}
         slots = Slot.objects.using(self._database).filter(task_id__in=ids).order_by("slot")
         return [(slot.slot, tasks[slot.task_id]) for slot in slots]
-
-    def _to_django_time(self, slot: datetime | None) -> datetime | None:
-        return to_django_datetime(slot, self._database)
 
 
 class MemorySchedule:
