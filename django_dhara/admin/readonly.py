@@ -180,8 +180,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def redirect_with_warning(self, request: HttpRequest, message: str, url: str = "") -> HttpResponse:
         """Redirect to `url`, or else to the list page, and show the text `message` there as a warning."""
-        self.message_user(request, message, messages.WARNING)
-        return HttpResponseRedirect(url or self.changelist_url)
+        return self.redirect_with_message(request, message, messages.WARNING, url or self.changelist_url)
+
+    def redirect_with_message(self, request: HttpRequest, message: str, level: int, url: str) -> HttpResponse:
+        self.message_user(request, message, level)
+        return HttpResponseRedirect(url)
 
     def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
         """Respond to a non-POST request for a URL that only accepts POST.
@@ -215,8 +218,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             _("The query timed out after %g seconds. Filter by state or search by id to narrow it down.")
             % TIMEOUT_SECONDS
         )
-        self.message_user(request, message, messages.ERROR)
-        return HttpResponseRedirect(request.path)
+        return self.redirect_with_message(request, message, messages.ERROR, request.path)
 
     def _check_selection(self, request: HttpRequest) -> None:
         """Raise `BadRequest` if a selected id is invalid. Without this check, Django would fail with a 500 error."""

@@ -89,8 +89,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
                 return view(request)
             except databases.TooSlow:
                 message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
-                self.message_user(request, message, messages.ERROR)
-                return HttpResponseRedirect(self._build_url("changelist", {}))
+                return self.redirect_with_message(request, message, messages.ERROR, self._build_url("changelist", {}))
 
         return wrapper
 

@@ -11,7 +11,7 @@ from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
 from django.db import connections, transaction
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -172,24 +172,21 @@ class EventAdmin(DetailAdmin):
         subscriptions = event_data.load_subscriptions()
         form = ReplayForm(subscriptions.of.get(location[2], ()) if location else (), request.POST)
         if location is None or not form.is_valid():
-            self.message_user(request, _("Choose a subscriber and a time range."), messages.ERROR)
-            return HttpResponseRedirect(page_url)
+            message = _("Choose a subscriber and a time range.")
+            return self.redirect_with_message(request, message, messages.ERROR, page_url)
         subscriber_path, period = form.cleaned_data["subscriber"], form.since
         try:
             with databases.time_limit(location[0], TIMEOUT_SECONDS):
                 count = event_data.count_missing_events(*location, subscriber_path, period, MAX_REPLAYED)
         except databases.TooSlow:
-            self.message_user(request, _timeout_message(location[2]), messages.ERROR)
-            return HttpResponseRedirect(page_url)
-        if count and count <= MAX_REPLAYED and "confirmed" not in request.POST:
+            return self.redirect_with_message(request, _timeout_message(location[2]), messages.ERROR, page_url)
+        if not 0 < count <= MAX_REPLAYED:
+            level, message = _refusal_message(count)
+        elif "confirmed" in request.POST:
+            level, message = self._replay(request, key, location, subscriber_path, period)
+        else:
             return self._confirmation(request, form, count, page_url, location[2])
-        level, message = (
-            self._replay(request, key, location, subscriber_path, period)
-            if 0 < count <= MAX_REPLAYED
-            else _refusal_message(count)
-        )
-        self.message_user(request, message, level)
-        return HttpResponseRedirect(page_url)
+        return self.redirect_with_message(request, message, level, page_url)
 
     def _confirmation(
         self, request: HttpRequest, form: ReplayForm, count: int, page_url: str, topic: str

@@ -11,7 +11,7 @@ from django.contrib import messages
 from django.contrib.admin.models import CHANGE, DELETION, LogEntry
 from django.core.exceptions import PermissionDenied
 from django.forms.widgets import Media, Script
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -162,10 +162,9 @@ class FlowAdmin(TaskActionsAdmin):
             count = _apply_flow_action(action, requested_change, task)
         except ValueError:
             return self.redirect_with_warning(request, _not_deleted_message(task), self.object_url(task.pk))
-        self.message_user(
-            request, format_summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS
-        )
-        return HttpResponseRedirect(self.changelist_url if action.verb.change == "delete" else page)
+        summary = format_summary(action.verb, {next(iter(action.verb.answers)): count})
+        url = self.changelist_url if action.verb.change == "delete" else page
+        return self.redirect_with_message(request, summary, messages.SUCCESS, url)
 
 
 def _flow_title(alias: str, graph: flow.Graph) -> str:

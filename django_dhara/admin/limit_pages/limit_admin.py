@@ -239,8 +239,7 @@ class LimitAdmin(DetailAdmin):
             message = " ".join(visible(error) for errors in form.errors.values() for error in errors)
         else:
             return self.handle_non_post(request, back_url)
-        self.message_user(request, message, level)
-        return HttpResponseRedirect(back_url)
+        return self.redirect_with_message(request, message, level, back_url)
 
     def _has_form_permission(self, request: HttpRequest, verb: str) -> bool:
         return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)

@@ -12,7 +12,7 @@ from django.contrib.admin.models import ADDITION, CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
 from django.db.models import TextField, Value
 from django.db.models.functions import Cast, Coalesce
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
@@ -184,14 +184,12 @@ class RunAdmin(ReadOnlyAdmin):
             form.reject(error)
             return None
         if not result.duplicate:
-            self.message_user(request, _("The task was enqueued."), messages.SUCCESS)
+            level, message = messages.SUCCESS, _("The task was enqueued.")
         elif getattr(call.task, "unique", None):
-            self.message_user(request, _("An equal task was already waiting, so none was added."), messages.WARNING)
+            level, message = messages.WARNING, _("An equal task was already waiting, so none was added.")
         else:
-            self.message_user(
-                request, _("You have already sent this form. This is the task that it added."), messages.WARNING
-            )
-        return HttpResponseRedirect(self.object_url(result.id))
+            level, message = messages.WARNING, _("You have already sent this form. This is the task that it added.")
+        return self.redirect_with_message(request, message, level, self.object_url(result.id))
 
 
 def _refuse_repeat(alias: str, original_id: UUID, copy_id: UUID) -> None:

@@ -11,7 +11,7 @@ from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, transaction
 from django.db.models import F
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
 from django_dhara.access import starts
@@ -80,10 +80,9 @@ class EditingAdmin(DetailAdmin):
             except Conflict as conflict:
                 form.add_error(conflict.field, conflict.message)
             else:
-                self.message_user(request, _("Schedule %s was saved.") % visible(schedule.name), messages.SUCCESS)
-                return HttpResponseRedirect(
-                    self.schedule_url(schedule_data.make_key(form.backend.settings.database, schedule.pk))
-                )
+                message = _("Schedule %s was saved.") % visible(schedule.name)
+                url = self.schedule_url(schedule_data.make_key(form.backend.settings.database, schedule.pk))
+                return self.redirect_with_message(request, message, messages.SUCCESS, url)
         return self._render_form(request, form, row, title)
 
     def _render_form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:

@@ -256,8 +256,7 @@ class BulkChangeAdmin(DetailAdmin):
         message = f"{reason} {advice}"
         if _accepts_json(request):
             return JsonResponse({"told": message}, status=HTTPStatus.CONFLICT)
-        self.message_user(request, message, messages.ERROR)
-        return HttpResponseRedirect(self.object_url(change.pk))
+        return self.redirect_with_message(request, message, messages.ERROR, self.object_url(change.pk))
 
     def stop_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
         """Stop the bulk change."""
