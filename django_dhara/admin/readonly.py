@@ -32,6 +32,8 @@ TIMEOUT_SECONDS = 3.0
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     """A `ModelAdmin` without the standard add, change and delete views. All queries use the selected database."""
 
+    changelist_class = BoundedChangeList
+    list_display_links = None
     paginator = CappedPaginator
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
@@ -127,7 +129,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return lookup in {filter_.parameter_name for filter_ in self.list_filter}  # type: ignore[union-attr]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
-        return BoundedChangeList
+        return self.changelist_class
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return super().get_queryset(request).using(databases.selected_alias(request))

@@ -104,7 +104,6 @@ class TokenForm(forms.Form):
 class TokenAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("token"), gettext_lazy("tokens"))
     list_display = ("name_", "standing_", "scopes_", "queues_", "created_", "expires_", "used_")
-    list_display_links = None
     search_fields = ("name",)
     search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)

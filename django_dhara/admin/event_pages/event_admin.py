@@ -67,7 +67,6 @@ class EventAdmin(DetailAdmin):
     """The admin for topics. Topics have no table: a topic is just a name used by events and subscriptions."""
 
     names = (gettext_lazy("event"), gettext_lazy("events"))
-    list_filter = ()
 
     def get_urls(self) -> list[Any]:
         view: Any = self.admin_site.admin_view(self.replay_view)

@@ -46,7 +46,6 @@ class LimitAdmin(DetailAdmin):
     """
 
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
-    list_filter = ()
 
     def get_urls(self) -> list[Any]:
         limit_view = self.admin_site.admin_view(self.change_limit_view)

@@ -45,7 +45,6 @@ class QueueAdmin(DetailAdmin):
     """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
 
     names = (gettext_lazy("queue"), gettext_lazy("queues"))
-    list_filter = ()
 
     def get_urls(self) -> list[Any]:
         return [

@@ -86,7 +86,7 @@ class ScheduleAdmin(EditingAdmin):
     names = (gettext_lazy("schedule"), gettext_lazy("schedules"))
     escaped_fields = ("name",)
     list_display = ("name_", "times_", "next_", "last_")
-    list_display_links = None
+    changelist_class = ScheduleChangeList
     list_filter = (DatabaseFilter, StatusFilter, SourceFilter)
     search_fields = ("name", "function")
     search_help_text = gettext_lazy("Search by name or function.")
@@ -98,9 +98,6 @@ class ScheduleAdmin(EditingAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
         return rows
-
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
-        return ScheduleChangeList
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of schedules.

@@ -118,7 +118,6 @@ class BulkChangeAdmin(DetailAdmin):
     names = (gettext_lazy("bulk change"), gettext_lazy("bulk changes"))
     history_view = ReadOnlyAdmin.history_view
     list_display = ("verb_", "status_", "search_", "summary_", "reason_", "who_", "began_")
-    list_display_links = None
     list_filter = (DatabaseFilter,)
     ordering = ("-created_at", "pk")
     search_fields = ("search", "reason", "user_name")

@@ -318,7 +318,7 @@ class TaskListAdmin(TaskActionsAdmin):
     names = (gettext_lazy("task"), gettext_lazy("tasks"))
     # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
     list_display = ("function",)
-    list_display_links = None
+    changelist_class = TaskChangeList
     list_filter = ()
     ordering = ("-id",)
     actions = None
@@ -328,9 +328,6 @@ class TaskListAdmin(TaskActionsAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.LARGE_COLUMNS).annotate(now=Now())
         return tasks
-
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
-        return TaskChangeList
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
         if request.method == "POST":

@@ -112,7 +112,7 @@ class WorkerAdmin(DetailAdmin):
     names = (gettext_lazy("worker"), gettext_lazy("workers"))
     escaped_fields = ("name",)
     list_display = ("worker_", "status_", "queues_", "slots_", "runs_", "settled_", "memory_")
-    list_display_links = None
+    changelist_class = WorkerChangeList
     list_filter = (DatabaseFilter, StatusFilter)
     search_fields = ("host", "name", "version")
     search_help_text = gettext_lazy("Search by host, name or version.")
@@ -124,9 +124,6 @@ class WorkerAdmin(DetailAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return fleet.with_status(super().get_queryset(request))
-
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
-        return WorkerChangeList
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, worker: Any) -> SafeString:
