@@ -208,7 +208,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":
-            self._check_selection(request)
+            self._selected_ids(request)  # only to check them
             return super().changelist_view(request, extra_context)
         try:
             with databases.time_limit(databases.selected_alias(request), TIMEOUT_SECONDS):
@@ -222,11 +222,13 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         )
         return self.redirect_with_message(request, message, messages.ERROR, request.path)
 
-    def _check_selection(self, request: HttpRequest) -> None:
-        """Raise `BadRequest` if a selected id is invalid. Without this check, Django would fail with a 500 error."""
+    def _selected_ids(self, request: HttpRequest) -> list[Any]:
+        """Return the ids of the selected rows, without duplicates.
+
+        Raise `BadRequest` if a selected id is invalid. Without this check, Django would fail with a 500 error.
+        """
         try:
-            for key in request.POST.getlist(ACTION_CHECKBOX_NAME):
-                self.opts.pk.to_python(key)
+            return list(dict.fromkeys(map(self.opts.pk.to_python, request.POST.getlist(ACTION_CHECKBOX_NAME))))
         except ValidationError as error:
             raise BadRequest("Invalid id.") from error
 

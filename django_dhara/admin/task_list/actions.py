@@ -13,7 +13,6 @@ from uuid import UUID
 
 from django.conf import settings
 from django.contrib import messages
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
@@ -62,13 +61,14 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         """
         if not self.has_view_permission(request):
             raise PermissionDenied
-        ids, verb = _posted_ids(request), VERBS.get(request.POST.get("action", ""))
+        ids, verb = self._selected_ids(request), VERBS.get(request.POST.get("action", ""))
+        is_select_across = request.POST.get("select_across") == "1"
         if verb and not self.may(request, verb):
             raise PermissionDenied
-        if not verb or not (ids or _is_select_across(request)):
+        if not verb or not (ids or is_select_across):
             message = _("Nothing was changed. Select at least one task and an action.")
             return self.redirect_with_warning(request, message, request.get_full_path())
-        if _is_select_across(request):
+        if is_select_across:
             return self._apply_to_all_matches(request, verb)
         return self._apply_to_selection(request, verb, ids)
 
@@ -266,19 +266,3 @@ def _suggested_queues(alias: str) -> list[str]:
     """Return the queue names to suggest: those in TASKS, and those used by existing tasks."""
     configured_queues = [name for parameters in settings.TASKS.values() for name in parameters.get("QUEUES", ())]
     return [visible(name) for name in dict.fromkeys([*configured_queues, *filters.load_filter_names(alias).queue])]
-
-
-def _is_select_across(request: HttpRequest) -> bool:
-    return request.POST.get("select_across") == "1"
-
-
-def _posted_ids(request: HttpRequest) -> list[UUID]:
-    """Return the ids of the selected tasks, without duplicates.
-
-    Raises:
-        BadRequest: a submitted id is not a valid UUID.
-    """
-    try:
-        return list(dict.fromkeys(map(UUID, request.POST.getlist(ACTION_CHECKBOX_NAME))))
-    except ValueError as error:
-        raise BadRequest("Invalid id.") from error
