@@ -10,7 +10,6 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.utils import quote, unquote
 from django.core.exceptions import PermissionDenied
-from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.html import format_html
@@ -27,6 +26,7 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, indent_json, relative_time_html, visible
 from django_dhara.compat import InvalidTask
+from django_dhara.database.views import non_atomic_view
 from django_dhara.events import topics
 from django_dhara.humanize import format_capped_count, format_number, truncate_name
 from django_dhara.models import Event
@@ -69,10 +69,8 @@ class EventAdmin(DetailAdmin):
     names = (gettext_lazy("event"), gettext_lazy("events"))
 
     def get_urls(self) -> list[Any]:
-        view: Any = self.admin_site.admin_view(self.replay_view)
         # A replay waits for other transactions to end, so it must not run in a transaction itself.
-        for alias in connections:
-            view = transaction.non_atomic_requests(using=alias)(view)
+        view = non_atomic_view(self.admin_site.admin_view(self.replay_view))
         return [path("<path:object_id>/replay/", view, name="dhara_event_replay"), *super().get_urls()]
 
     def may_replay(self, request: HttpRequest) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from django import forms
@@ -40,11 +41,16 @@ class TaskOptionsForm(forms.Form):
         options = {"queue": "queue_name", "priority": "priority", **{name: name for name in more}}
         for field, option in options.items():
             if (value := self.cleaned_data.get(field)) not in (None, ""):
-                try:
+                with self._report_errors_on(field):
                     task = task.using(**{option: value})
-                except (DharaError, InvalidTask) as error:
-                    self.add_error(field, str(error))
         return None if {*options, "shard"} & self.errors.keys() else task
+
+    @contextmanager
+    def _report_errors_on(self, field: str | None) -> Iterator[None]:
+        try:
+            yield
+        except (DharaError, InvalidTask) as error:
+            self.add_error(field, str(error))
 
 
 class RunOptionsForm(TaskOptionsForm):

@@ -6,8 +6,7 @@ Validation is delegated to `cron()`, `every()`, `bind()` and `schedules.set()`, 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 from zoneinfo import available_timezones
@@ -28,13 +27,12 @@ from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.commands.definition import check_input
-from django_dhara.compat import InvalidTask
 from django_dhara.conf.shards import all_shards
 from django_dhara.encoding import payload
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import check_text
-from django_dhara.errors import DharaError, PayloadError
+from django_dhara.errors import PayloadError
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
@@ -373,13 +371,6 @@ class ScheduleForm(TaskOptionsForm):
             with self._report_errors_on("function"):
                 task = task.using(**{**decode_task_options(self.row.options), "queue_name": None, "priority": None})
         return self.apply_options(task)
-
-    @contextmanager
-    def _report_errors_on(self, field: str | None) -> Iterator[None]:
-        try:
-            yield
-        except (DharaError, InvalidTask) as error:
-            self.add_error(field, str(error))
 
 
 def duplicate_name_message() -> str:
