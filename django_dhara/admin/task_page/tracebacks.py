@@ -37,10 +37,13 @@ class TracebackSection(NamedTuple):
     is_open: bool = False
 
 
-class _Frame(NamedTuple):
+class _Part(NamedTuple):
+    """The lines of one frame, or one line of other text."""
+
+    kind: Kind
     lines: list[str]
-    #: The name of the library's package, or None for the project's own code.
-    package: str | None
+    #: For a library frame, the name of its package.
+    package: str | None = None
 
 
 def split_traceback(text: str, function: str) -> list[TracebackSection]:
@@ -50,19 +53,15 @@ def split_traceback(text: str, function: str) -> list[TracebackSection]:
         function: the dotted path of the task's function. Its top-level package counts as project code, even if it
             is installed in site-packages.
     """
-    project_package = function.partition(".")[0]
-    parts = _parse_frames(visible_lines(text).splitlines(), project_package)
-    no_project_frames = not any(map(_is_project_frame, parts))
+    parts = _parse_frames(visible_lines(text), function)
+    no_project_frames = not any(part.kind == "own" for part in parts)
     return [_build_section(group, no_project_frames=no_project_frames) for group in _group_adjacent(parts)]
 
 
 def error_location(text: str, function: str) -> str:
     """Return where an error was raised: the innermost project frame, or else the innermost frame."""
-    project_package = function.partition(".")[0]
-    frames = [
-        part for part in _parse_frames(visible_lines(text).splitlines(), project_package) if isinstance(part, _Frame)
-    ]
-    project_frames = [frame for frame in frames if frame.package is None]
+    frames = [part for part in _parse_frames(visible_lines(text), function) if part.kind != "text"]
+    project_frames = [frame for frame in frames if frame.kind == "own"]
     if not frames:
         return ""
     match = _FRAME.match((project_frames or frames)[-1].lines[0])
@@ -74,21 +73,22 @@ def error_location(text: str, function: str) -> str:
 
 def has_project_frame(text: str) -> bool:
     """Return whether a traceback or stack contains a frame from the project's own code."""
-    return any(_is_project_frame(part) for part in _parse_frames(text.splitlines(), ""))
+    return any(part.kind == "own" for part in _parse_frames(text, ""))
 
 
-def _parse_frames(lines: list[str], project_package: str) -> list[_Frame | str]:
-    """Group the lines of each frame into a `_Frame`, and keep all other lines as strings."""
-    parts: list[_Frame | str] = []
+def _parse_frames(text: str, function: str) -> list[_Part]:
+    """Group the lines of each frame into one part, and make each other line a part of its own."""
+    parts: list[_Part] = []
     indent = 0
-    for line in lines:
+    for line in text.splitlines():
         if match := _FRAME.match(line):
-            parts.append(_Frame([line], _library_package(match[2], project_package)))
+            package = _library_package(match[2], project_package=function.partition(".")[0])
+            parts.append(_Part("own" if package is None else "foreign", [line], package))
             indent = len(match[1])
-        elif parts and isinstance(parts[-1], _Frame) and line.startswith(" " * (indent + 1)):
+        elif parts and parts[-1].kind != "text" and line.startswith(" " * (indent + 1)):
             parts[-1].lines.append(line)
         else:
-            parts.append(line)
+            parts.append(_Part("text", [line]))
     return parts
 
 
@@ -100,31 +100,21 @@ def _library_package(path: str, project_package: str) -> str | None:
     return None
 
 
-def _is_project_frame(part: _Frame | str) -> bool:
-    return isinstance(part, _Frame) and part.package is None
-
-
-def _section_kind(part: _Frame | str) -> Kind:
-    if isinstance(part, str):
-        return "text"
-    return "own" if part.package is None else "foreign"
-
-
-def _group_adjacent(parts: list[_Frame | str]) -> Iterator[list[_Frame | str]]:
+def _group_adjacent(parts: list[_Part]) -> Iterator[list[_Part]]:
     """Group adjacent parts of the same kind. Each frame of project code gets a group of its own."""
-    for kind, group in groupby(parts, _section_kind):
+    for kind, group in groupby(parts, lambda part: part.kind):
         if kind == "own":
             yield from ([frame] for frame in group)
         else:
             yield list(group)
 
 
-def _build_section(group: list[_Frame | str], *, no_project_frames: bool) -> TracebackSection:
-    kind = _section_kind(group[0])
-    text = "\n".join("\n".join(part.lines) if isinstance(part, _Frame) else part for part in group)
+def _build_section(group: list[_Part], *, no_project_frames: bool) -> TracebackSection:
+    kind = group[0].kind
+    text = "\n".join(line for part in group for line in part.lines)
     if kind != "foreign":
         return TracebackSection(kind, text)
-    packages = list(dict.fromkeys(part.package for part in group if isinstance(part, _Frame) and part.package))
+    packages = list(dict.fromkeys(part.package for part in group if part.package))
     package_names = ", ".join(packages[:MAX_PACKAGES_NAMED]) + (" …" if len(packages) > MAX_PACKAGES_NAMED else "")
     summary = ngettext("%(count)s frame in %(packages)s", "%(count)s frames in %(packages)s", len(group))
     return TracebackSection(
