@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 from typing import Any, NamedTuple
 
 from django.db import Error
@@ -36,7 +35,7 @@ from django_dhara.humanize import (
 )
 from django_dhara.models import Queue
 from django_dhara.states import State
-from django_dhara.stats import COUNT_LIMIT, AttentionItem, History, Overview, WorkerInfo
+from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
 from django_dhara.tasks.shards import database_of
 
 _LABELS = {
@@ -58,7 +57,7 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
         return {"is_shown": False}
     if unsupported_database := databases.unsupported(request):
         return {"is_shown": False, "unsupported": unsupported_database}
-    links, time_range = Links(request), _selected_range(request)
+    links, time_range = Links(request), stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
     context: dict[str, Any] = {
         "is_shown": True,
         "ranges": [(_LABELS[key], links.range(key), key == time_range.name) for key in stats.RANGES],
@@ -76,10 +75,6 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     except Error as error:
         return {**context, "trouble": type(error).__name__, "is_not_migrated": is_not_migrated(error)}
     return {**context, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
-
-
-def _selected_range(request: HttpRequest) -> stats.Range:
-    return stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
 
 
 def _content_context(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
@@ -101,44 +96,31 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
     }
 
 
-def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
+def _attention_items(overview: Overview, links: Links) -> Iterator[dict[str, Any]]:
+    """Yield the items of the "Needs attention" list."""
     pauses = [item for item in overview.attention if item.kind == "paused"]
     authors = audit.find_authors(
         Queue, [(make_key(item.backend, item.queue), item.since) for item in pauses if item.since]
     )
+    badges = {
+        "harm": colored_label("dead", "!", _("Critical")),
+        "warning": colored_label("pending", "▲", _("Warning")),
+        "notice": colored_label("canceled", "i", _("Note")),
+    }
     for item in overview.attention:
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
-        yield _AttentionItem.from_item(item, overview.now, links, author)
-
-
-class _AttentionItem(NamedTuple):
-    """An item in the "Needs attention" list."""
-
-    level: str
-    badge: SafeString
-    sentence: SafeString
-    since: SafeString | str
-    url: str
-    link_text: str
-
-    @classmethod
-    def from_item(cls, item: AttentionItem, now: datetime, links: Links, author: str) -> _AttentionItem:
-        color, icon, label = {
-            "harm": ("dead", "!", _("Critical")),
-            "warning": ("pending", "▲", _("Warning")),
-            "notice": ("canceled", "i", _("Note")),
-        }[item.level]
         # The message for a queue that is falling behind already says how long its tasks have waited, so do not append
         # the duration to that message.
         start = item.since if item.kind != "behind" else None
-        duration_html = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
-        return cls(
-            item.level,
-            colored_label(color, icon, label),
-            sentence_to_html(item.sentence),
-            duration_html,
-            *links.of(item),
-        )
+        url, link_text = links.of(item)
+        yield {
+            "level": item.level,
+            "badge": badges[item.level],
+            "sentence": sentence_to_html(item.sentence),
+            "since": format_html(_("for {}"), audit.format_pause(start, overview.now, author)) if start else "",
+            "url": url,
+            "link_text": link_text,
+        }
 
 
 def sentence_to_html(sentence: str) -> SafeString:
