@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 from uuid import UUID
@@ -106,9 +107,10 @@ def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
     return author.pk if author else request.user.pk
 
 
-def _to_requested_change(change: BulkChange, author: Any) -> RequestedChange:
+def _log_changed_tasks(alias: str, author: Any, change: BulkChange, tally: Tally) -> None:
     reason = f"{change.reason} (bulk change {change.pk})".strip()
-    return RequestedChange(_ACTIONS_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
+    wish = RequestedChange(_ACTIONS_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
+    operations.log_changes(wish, alias, tally)
 
 
 @admin.register(BulkChange)
@@ -238,7 +240,7 @@ class BulkChangeAdmin(DetailAdmin):
             return change
         alias, author = change.database, _log_user_id(request, change)
         try:
-            updated_change: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
+            updated_change: Any = bulk.step(alias, change.pk, on_changed=partial(_log_changed_tasks, alias, author))
         except databases.TooSlow:
             return self._error_response(
                 request, change, _("This bulk change cannot continue, because its search timed out.")
@@ -298,10 +300,6 @@ class BulkChangeAdmin(DetailAdmin):
 def _accepts_json(request: HttpRequest) -> bool:
     """Return whether the request was sent by the page's JavaScript rather than by a form."""
     return request.headers.get("accept") == "application/json"
-
-
-def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally], None]:
-    return lambda change, tally: operations.log_changes(_to_requested_change(change, author), alias, tally)
 
 
 #: Maps each action to the search fields that the action modifies.

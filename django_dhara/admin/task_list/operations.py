@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -359,17 +359,12 @@ def log_message(wish: RequestedChange, answer: str) -> str:
 
 def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
     """Summarize the result of an action in one sentence, such as "12 tasks canceled, 3 had already finished"."""
-    return ", ".join(_summary_parts(verb, counts)) + "."
-
-
-def _summary_parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
-    nothing_changed = not any(counts.get(result) for result in verb.answers)
-    for position, (result, (template, _log_message)) in enumerate(verb.answers.items()):
-        if counts.get(result) or (position == 0 and nothing_changed):
-            yield _with_count(template, counts.get(result, 0))
-    for template, name in ((verb.refused, bulk.REFUSED), (_BUSY, bulk.BUSY), (_MISSING, bulk.MISSING)):
-        if counts.get(name):
-            yield _with_count(template, counts[name])
+    templates = {result: template for result, (template, _log_message) in verb.answers.items()}
+    results = [result for result in templates if counts.get(result)] or list(templates)[:1]
+    skipped = {bulk.REFUSED: verb.refused, bulk.BUSY: _BUSY, bulk.MISSING: _MISSING}
+    parts = [_with_count(templates[result], counts.get(result, 0)) for result in results]
+    parts += [_with_count(template, counts[name]) for name, template in skipped.items() if counts.get(name)]
+    return ", ".join(parts) + "."
 
 
 def _with_count(template: Any, count: int) -> str:
