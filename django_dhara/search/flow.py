@@ -7,7 +7,7 @@ being loaded.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -160,13 +160,11 @@ def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
 
 def _group_hub_neighbors(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
     """Group the neighbors of hubs by hub, link direction, kind of link and function."""
-    groups: dict[tuple[str, bool, bool, str], list[str]] = {}
+    groups: dict[tuple[str, bool, bool, str], list[str]] = defaultdict(list)
     for upstream, owner, is_part in graph.edges:
         for hub, neighbor in ((upstream, owner), (owner, upstream)):
             if hub in hubs and neighbor in graph.members:
-                groups.setdefault((hub, neighbor == owner, is_part, graph.members[neighbor].function), []).append(
-                    neighbor
-                )
+                groups[hub, neighbor == owner, is_part, graph.members[neighbor].function].append(neighbor)
     return groups
 
 

@@ -149,15 +149,11 @@ class SearchError(ValueError):
         for problem in reversed(self.problems):
             end = problem.position + len(problem.word)
             text = text[: problem.position] + problem.instead + text[end:]
-        return text if _is_valid_search(text) else ""
-
-
-def _is_valid_search(text: str) -> bool:
-    try:
-        parse(text)
-    except SearchError:
-        return False
-    return True
+        try:
+            parse(text)
+        except SearchError:
+            return ""
+        return text
 
 
 class _InvalidTerm(Exception):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
@@ -133,11 +134,8 @@ def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Res
     """
     windows = WINDOWS if search.reads_arguments else WINDOWS[:1]
     for window in windows[:-1]:
-        try:
-            with time_limit(alias, TIMEOUT_SECONDS, **_DISABLE_SORT):
-                return query(window)
-        except TooSlow:
-            continue
+        with suppress(TooSlow), time_limit(alias, TIMEOUT_SECONDS, **_DISABLE_SORT):
+            return query(window)
     with time_limit(alias, 2 * TIMEOUT_SECONDS, **_DISABLE_SORT):
         return query(windows[-1])
 
@@ -201,13 +199,9 @@ def _adjacent_position(position: _Key, step: int) -> _Key:
 def _scan_extent(source: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
     if source.gathered:
         return ScanExtent(complete=not is_full, rows=MAX_SMALL_SOURCE_ROWS, until=None)
-    return ScanExtent(complete=end is None and not is_full, rows=window, until=_position_time(end))
-
-
-def _position_time(key: _Key | None) -> datetime | None:
-    if not key:
-        return None
-    return key[0] if len(key) > 1 else time_from_id(key[0])
+    if end is None:
+        return ScanExtent(complete=not is_full, rows=window, until=None)
+    return ScanExtent(complete=False, rows=window, until=time_from_id(end[0]) if source.key == "id" else end[0])
 
 
 def _parse_cursor(text: str, source: Source) -> _Cursor:
