@@ -203,7 +203,7 @@ class LimitAdmin(DetailAdmin):
         )
         if limit is None or declared_limit is None:
             return self._limit_not_found(request, object_id)
-        form = FORMS[verb](_post_data(request), limit=limit, per=declared_limit.rule.per)
+        form = FORMS[verb](request.POST if request.method == "POST" else None, limit=limit, per=declared_limit.rule.per)
         form.initial = {"key": request.GET.get("key", "")}
         back_url = self._limit_url(limit.backend, limit.name)
         context = {
@@ -223,7 +223,8 @@ class LimitAdmin(DetailAdmin):
             queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
         }
         context = {"title": _("Pause a function"), "trail": self.breadcrumbs(**databases.query_params(alias))}
-        return self._process_form(request, FORMS[verb](_post_data(request), functions=functions), back_url, context)
+        form = FORMS[verb](request.POST if request.method == "POST" else None, functions=functions)
+        return self._process_form(request, form, back_url, context)
 
     def _process_form(
         self, request: HttpRequest, form: ChangeForm, back_url: str, context: dict[str, Any]
@@ -289,7 +290,3 @@ def _requested_page(request: HttpRequest) -> int:
         return max(int(request.GET.get("p", "")), 1)
     except ValueError:
         return 1
-
-
-def _post_data(request: HttpRequest) -> Any:
-    return request.POST if request.method == "POST" else None

@@ -108,12 +108,14 @@ class QueueAdmin(DetailAdmin):
         if row is None:
             raise Http404
         was_changed = set_paused(request.user, queues.database, row, paused=paused)
-        was_removed = not paused and bool(queue_data.database_for_backend(row.backend)) and _delete_if_unused(row)
+        # Delete the queue's row if the queue is unused, so that a misspelled queue name does not stay in the list.
+        may_remove = not paused and bool(queue_data.database_for_backend(row.backend))
+        was_removed = may_remove and operations.delete_unused_queue(row.queue, backend=row.backend)
         message = _pause_message(paused=paused, changed=was_changed, removed=was_removed) % visible(row.queue)
         self.message_user(request, message, messages.SUCCESS if was_changed else messages.WARNING)
         if "list" in request.POST or was_removed:
             return HttpResponseRedirect(f"{self.changelist_url}?{urlencode({databases.PARAMETER: queues.database})}")
-        return HttpResponseRedirect(self._detail_url(queues, row))
+        return HttpResponseRedirect(self._queue_url(queues, row))
 
     def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
         """Find a queue by its key.
@@ -121,22 +123,21 @@ class QueueAdmin(DetailAdmin):
         The queue is looked up in its backend's database, or in the selected database if the backend is not in TASKS.
         """
         key_parts = queue_data.parse_key(key)
-        alias = (queue_data.database_for_backend(key_parts[0]) if key_parts else None) or databases.selected_alias(
-            request
-        )
-        queues = queue_data.load_queues(alias)
+        alias = queue_data.database_for_backend(key_parts[0]) if key_parts else None
+        queues = queue_data.load_queues(alias or databases.selected_alias(request))
         return queues, queues.find(key_parts) if key_parts else None
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
         may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
         tasks_url = links.admin_url(self.admin_site.name, "task_changelist") if may_view_tasks else ""
-        button_url = self.object_url(quote(row.key), "resume" if row.paused_at else "pause")
         return FormattedQueue(
             row,
             queues.now,
             site=self.admin_site.name,
-            address=self._detail_url(queues, row),
-            button=self._with_database(queues, row, button_url) if self.may_pause(request) else "",
+            address=self._queue_url(queues, row),
+            button=self._queue_url(queues, row, "resume" if row.paused_at else "pause")
+            if self.may_pause(request)
+            else "",
             tasks=tasks_url,
             database=queues.database,
         )
@@ -159,17 +160,13 @@ class QueueAdmin(DetailAdmin):
             for function, tally in sorted(totals.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
         ]
 
-    def _detail_url(self, queues: QueueData, row: QueueRow) -> str:
-        return self._with_database(queues, row, self.object_url(quote(row.key)))
-
-    def _with_database(self, queues: QueueData, row: QueueRow, url: str) -> str:
-        """Add the database alias to `url` if the queue's backend is not in TASKS.
+    def _queue_url(self, queues: QueueData, row: QueueRow, view: str = "change") -> str:
+        """Return the URL of a queue's page or button. Add the database alias if the queue's backend is not in TASKS.
 
         For all other queues, the database can be looked up from the backend.
         """
-        if queue_data.database_for_backend(row.backend):
-            return url
-        return f"{url}?{urlencode({databases.PARAMETER: queues.database})}"
+        query = {} if queue_data.database_for_backend(row.backend) else {databases.PARAMETER: queues.database}
+        return links.with_query(self.object_url(quote(row.key), view), query)
 
 
 def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool:
@@ -179,11 +176,6 @@ def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool
         if when is not None:
             audit.log_change(user, Queue, row.key, row.queue, "Paused." if paused else "Resumed.", when)
     return when is not None
-
-
-def _delete_if_unused(row: QueueRow) -> bool:
-    """Delete the queue's row if the queue is unused, so that a misspelled queue name does not stay in the list."""
-    return operations.delete_unused_queue(row.queue, backend=row.backend)
 
 
 def _pause_message(*, paused: bool, changed: bool, removed: bool) -> str:
