@@ -81,8 +81,9 @@ def describe_status(row: Any) -> Iterator[SafeString | str]:
 def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     """Yield the (label, value) pairs for a schedule's detail page, omitting options that are not set."""
     yield _("Times"), schedule_text.format_times(row)
-    yield _("Function"), _function_link(row, site)
-    yield _("Last run"), _format_last_run(row, site)
+    tasks_url = links.task_list_url(site, row.database, function=row.function)
+    yield _("Function"), links.link_or_text(tasks_url, format_name(row.function))
+    yield _("Last run"), format_last_run(row, site) if row.last_task or row.last_slot else _("none yet")
     for label, when in (_("Start"), row.starts_at), (_("End"), row.ends_at):
         if when:
             yield label, relative_time_html(when, row.now)
@@ -113,14 +114,9 @@ def _option_label(name: str) -> str:
     return labels.get(name, visible(name))
 
 
-def _function_link(row: Any, site: str | None) -> SafeString | str:
-    """Return the name of the schedule's function, linked to the list of that function's tasks."""
-    return links.link_or_text(links.task_list_url(site, row.database, function=row.function), format_name(row.function))
-
-
-def _format_last_run(row: Any, site: str | None) -> SafeString | str:
+def format_last_run(row: Any, site: str | None) -> SafeString | str:
     if row.last_task is None:
-        return relative_time_html(row.last_slot, row.now) if row.last_slot else _("none yet")
+        return relative_time_html(row.last_slot, row.now)
     return format_html("{} {}", task_badge(site, row.last_task), relative_time_html(row.last_task.enqueued_at, row.now))
 
 

@@ -23,7 +23,7 @@ from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginato
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.schedule_pages.changes import ACTIONS, ScheduleAction, apply_action
 from django_dhara.admin.schedule_pages.editing import EditingAdmin, missing_schedule_message
-from django_dhara.admin.schedule_pages.profile import page_context, task_badge
+from django_dhara.admin.schedule_pages.profile import format_last_run, page_context
 from django_dhara.admin.schedule_pages.schedule_text import badges, format_times
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html, visible
 from django_dhara.models import Schedule
@@ -130,10 +130,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @admin.display(description=gettext_lazy("last run"))
     def last_(self, row: Any) -> SafeString | str:
-        if row.last_task is None:
-            return relative_time_html(row.last_slot, row.now)
-        badge = task_badge(self.admin_site.name if row.may_view_tasks else None, row.last_task)
-        return format_html("{} {}", badge, relative_time_html(row.last_task.enqueued_at, row.now))
+        return format_last_run(row, self.admin_site.name if row.may_view_tasks else None)
 
     # Actions
 

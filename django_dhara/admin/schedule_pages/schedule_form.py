@@ -231,7 +231,10 @@ class ScheduleForm(TaskOptionsForm):
     @cached_property
     def hides_arguments(self) -> bool:
         """Whether DHARA["REDACT"] hides any part of the schedule's arguments."""
-        return self.row is not None and _has_hidden_arguments(self.row)
+        if self.row is None:
+            return False
+        shown, stored = schedule_data.arguments(self.row), payload.without_types(self.row.payload)
+        return shown.is_hidden or (shown.is_redacted and json.loads(shown.text) != stored)
 
     @property
     def zones(self) -> list[str]:
@@ -381,13 +384,6 @@ def duplicate_name_message() -> str:
 def _time_zone_names() -> list[str]:
     """Return the names of all time zones. This is cached because Python reads hundreds of files to find them."""
     return sorted(available_timezones())
-
-
-def _has_hidden_arguments(row: Any) -> bool:
-    arguments = schedule_data.arguments(row)
-    return arguments.is_hidden or (
-        arguments.is_redacted and json.loads(arguments.text) != payload.without_types(row.payload)
-    )
 
 
 def _initial_data(row: Any) -> dict[str, Any]:
