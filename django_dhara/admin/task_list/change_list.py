@@ -231,17 +231,14 @@ class TaskChangeList(BoundedChangeList):
             return ""
         if scanned_range.until is None:
             return _("Up to %s tasks were searched.") % format_number(scanned_range.rows)
-        if self._is_sorted_by_finish_time:
+        final_states = {state.lower() for state in FINAL}
+        if any(set(term.texts) <= final_states for term in self.asked.of("state")):  # sorted by finish time
             text = _("Searched the %(rows)s most recently finished tasks, going back to %(until)s.")
         else:
             text = _("Searched the newest %(rows)s tasks, going back to %(until)s.")
         if "cursor" in self.request.GET:
             text = _("Searched the next %(rows)s tasks, going back to %(until)s.")
         return text % {"rows": format_number(scanned_range.rows), "until": exact_time(scanned_range.until)}
-
-    @property
-    def _is_sorted_by_finish_time(self) -> bool:
-        return any(set(term.texts) <= {state.lower() for state in FINAL} for term in self.asked.of("state"))
 
     @property
     def rows(self) -> Iterator[Row]:

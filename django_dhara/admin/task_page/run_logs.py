@@ -79,27 +79,21 @@ class Row(NamedTuple):
 def _build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
-    section = {"seconds": _refresh_interval(task), "query": f"?{PARAMETER}={selected.lease}" if selected else ""}
+    has_just_ended = task.finished_at is not None and task.now - task.finished_at < FINAL_WRITE_TIME
+    seconds = live.PROGRESS_SECONDS if has_just_ended else live.refresh_interval(task)
+    section = {"seconds": seconds, "query": f"?{PARAMETER}={selected.lease}" if selected else ""}
     log = RunLog.objects.using(task.database).filter(pk=(selected or stored[-1]).pk).first() if stored else None
     if log is None:
         return section
     lines, hidden = logs.display_lines(task.function, log)
     is_live = task.state == State.RUNNING and task.lease == log.lease
-    is_cut_off = not (log.is_complete or is_live or _has_just_ended(task))
+    is_cut_off = not (log.is_complete or is_live or has_just_ended)
     return section | {
         "runs": [*_link_runs(task, stored, log.lease)],
         "rows": [*_to_rows(lines)],
         "hidden": hidden,
         "is_cut_off": is_cut_off,
     }
-
-
-def _refresh_interval(task: Any) -> float | None:
-    return live.PROGRESS_SECONDS if _has_just_ended(task) else live.refresh_interval(task)
-
-
-def _has_just_ended(task: Any) -> bool:
-    return task.finished_at is not None and task.now - task.finished_at < FINAL_WRITE_TIME
 
 
 def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[RunLink]:

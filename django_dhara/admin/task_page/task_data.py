@@ -204,10 +204,12 @@ def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
     """Return the `TaskData` fields that explain why a pending or held task is waiting."""
     if task.state not in QUEUED:
         return {}
-    paused_at, wait = _paused_at(alias, task), waiting.waits_of(sql.on(alias), [task]).get(task.id)
+    paused_queue = Queue.objects.using(alias).filter(backend=task.backend, name=task.queue, paused_at__isnull=False)
+    paused_at, key = paused_queue.values_list("paused_at", flat=True).first(), make_key(task.backend, task.queue)
+    wait = waiting.waits_of(sql.on(alias), [task]).get(task.id)
     return {
         "paused_at": paused_at,
-        "paused_by": _paused_by(task, paused_at) if paused_at else "",
+        "paused_by": audit.find_authors(Queue, [(key, paused_at)]).get(key, "") if paused_at else "",
         "wait": wait,
         "waits_for": None if wait else reasons.waits_for(alias, task),
         "served": fleet.is_served(alias, task.queue, task.backend),
@@ -301,13 +303,3 @@ def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
 def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
     children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
     return list(children.values_list("id", "function", "state")[: MAX_CHILDREN + 1])
-
-
-def _paused_at(alias: str, task: Task) -> datetime | None:
-    paused_queue = Queue.objects.using(alias).filter(backend=task.backend, name=task.queue, paused_at__isnull=False)
-    return paused_queue.values_list("paused_at", flat=True).first()
-
-
-def _paused_by(task: Task, paused_at: datetime) -> str:
-    queue = make_key(task.backend, task.queue)
-    return audit.find_authors(Queue, [(queue, paused_at)]).get(queue, "")
