@@ -152,7 +152,6 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             sample = grouping.load_sample(alias, tasks, may_see_logs=self.may_see_logs(request))
         page_tasks = page[: grouping.TASKS_PER_PAGE]
         calls = load_calls(alias, (task.pk for task in page_tasks))
-        parameters = {**_group_params(request.GET), **_database_param(request)}
         context = {
             "title": visible(key[1]),
             "error": format_name(error_name(key[2] or _("no error"))),
@@ -163,10 +162,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "sample": sample,
             "error_message": _error_message_context(sample),
             **self._group_actions_context(request, key, alias),
-            "older": self._build_url("dead_group", {**parameters, **_cursor_params(page_tasks[-1])})
-            if len(page) > len(page_tasks)
-            else "",
-            "newest": self._build_url("dead_group", parameters) if "before" in request.GET else "",
+            "older": self._group_url(request, **_cursor_params(page_tasks[-1])) if len(page) > len(page_tasks) else "",
+            "newest": self._group_url(request) if "before" in request.GET else "",
         }
         return self._render(request, "dead_group", context)
 
@@ -182,29 +179,26 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "may_retry": bulk_changes.has_action_permission(request, RETRY),
             "may_discard": bulk_changes.has_action_permission(request, DELETE),
             "retry": RETRY,
-            "discard": self._build_url("dead_discard", {**_group_params(request.GET), **_database_param(request)}),
+            "discard": self._group_url(request, "dead_discard"),
             "reason_length": MAX_REASON_LENGTH,
         }
 
     def dead_discard_view(self, request: HttpRequest) -> HttpResponse:
         """Start a bulk change that deletes all tasks in a group. The user's reason is written to the admin log."""
-        group = {**_group_params(request.GET), **_database_param(request)}
+        page = self._group_url(request)
         if request.method != "POST":
-            return self.handle_non_post(request, self._build_url("dead_group", group))
+            return self.handle_non_post(request, page)
         if not (self.has_view_permission(request) and bulk_changes.has_action_permission(request, DELETE)):
             raise PermissionDenied
-        query, reason = (
-            search_for_group(_parse_group_key(request.GET)),
-            _get_text_param(request.POST, "reason").strip()[:MAX_REASON_LENGTH],
-        )
+        query = search_for_group(_parse_group_key(request.GET))
+        reason = _get_text_param(request.POST, "reason").strip()[:MAX_REASON_LENGTH]
         if query is None or not bulk_changes.is_available(self.admin_site.name):
             raise BadRequest(
                 "This group cannot be discarded. Either its tasks cannot be matched by a search, or bulk changes are "
                 "unavailable on this site."
             )
         if not reason:
-            message = _("Nothing was discarded. Please enter a reason.")
-            return self.redirect_with_warning(request, message, self._build_url("dead_group", group))
+            return self.redirect_with_warning(request, _("Nothing was discarded. Please enter a reason."), page)
         requested_change = RequestedChange(DELETE, request.user.pk, reason=reason)
         change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested_change, query)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
@@ -218,6 +212,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "enqueued": relative_time_html(task.enqueued_at, task.now),
             "died": relative_time_html(task.finished_at, task.now),
         }
+
+    def _group_url(self, request: HttpRequest, view: str = "dead_group", **more: str) -> str:
+        return self._build_url(view, {**_group_params(request.GET), **_database_param(request), **more})
 
     def _build_url(self, view: str, parameters: Mapping[str, str]) -> str:
         return links.with_query(links.admin_url(self.admin_site.name, f"task_{view}"), parameters)
