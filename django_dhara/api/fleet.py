@@ -30,33 +30,30 @@ def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> sch
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         backlogs = {row.queue: row for row in stats.waiting(alias, backend.alias)}
-        active_counts = {
-            queue: counts
-            for (backend_alias, queue), counts in fleet.count_active_tasks(alias).items()
-            if backend_alias == backend.alias
-        }
-    names = sorted(_allowed_queues({*backlogs, *active_counts, *backend.queues, *caller.queues}, caller))
-    queues = [_serialize_queue(name, backend.alias, backlogs.get(name), active_counts.get(name)) for name in names]
+        active_counts = fleet.count_active_tasks(alias)
+    active_queues = {queue for backend_alias, queue in active_counts if backend_alias == backend.alias}
+    queues = []
+    for name in sorted(_allowed_queues({*backlogs, *active_queues, *backend.queues, *caller.queues}, caller)):
+        backlog = backlogs.get(name, stats.QueueBacklog(backend.alias, name))
+        queues.append(_serialize_queue(backlog, active_counts.get((backend.alias, name), fleet.ActiveCounts(0, 0))))
     return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
-def _serialize_queue(
-    name: str, backend: str, backlog: stats.QueueBacklog | None, active_counts: fleet.ActiveCounts | None
-) -> schemas.Queue:
+def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCounts) -> schemas.Queue:
     return schemas.Queue(
-        name=name,
-        backend=backend,
-        paused=bool(backlog and backlog.paused_at),
-        paused_at=backlog and backlog.paused_at,
-        ready=backlog.ready if backlog else 0,
-        scheduled=backlog.scheduled if backlog else 0,
-        retrying=backlog.retries if backlog else 0,
-        running=active_counts.running if active_counts else 0,
-        suspects=active_counts.suspects if active_counts else 0,
-        awaiting=backlog.awaiting if backlog else 0,
-        in_line=backlog.in_line if backlog else 0,
-        at_least=bool(backlog and (backlog.is_capped or backlog.is_held_capped)),
-        oldest_ready_at=backlog and backlog.ready_since,
+        name=backlog.queue,
+        backend=backlog.backend,
+        paused=backlog.paused_at is not None,
+        paused_at=backlog.paused_at,
+        ready=backlog.ready,
+        scheduled=backlog.scheduled,
+        retrying=backlog.retries,
+        running=active_counts.running,
+        suspects=active_counts.suspects,
+        awaiting=backlog.awaiting,
+        in_line=backlog.in_line,
+        at_least=backlog.is_capped or backlog.is_held_capped,
+        oldest_ready_at=backlog.ready_since,
     )
 
 

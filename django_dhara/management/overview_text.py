@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from django.utils.translation import gettext as _
@@ -114,18 +114,12 @@ def _schedules_line(overview: Overview, schedule_overview: ScheduleOverview) -> 
     counts = schedule_overview.schedules
     states = [(_("%s late"), counts.late), (_("%s paused"), counts.paused), (_("%s ended"), counts.ended)]
     details = ", ".join(text % format_number(number) for text, number in states if number)
-    upcoming_runs = [
-        f"{truncate_name(slot.name)} {format_duration(_seconds_until(overview, slot.due_at))}"
-        for slot in schedule_overview.next_slots
-    ]
+    slots = schedule_overview.next_slots
+    upcoming_runs = [f"{truncate_name(slot.name)} {_format_span(slot.due_at - overview.now)}" for slot in slots]
     return _("Schedules %(number)s  Next %(next)s") % {
         "number": format_number(sum(counts[:4])) + (f" ({details})" if details else ""),
         "next": ", ".join(upcoming_runs) or "–",
     }
-
-
-def _seconds_until(overview: Overview, when: datetime) -> int:
-    return max(round((when - overview.now).total_seconds()), 0)
 
 
 def _attention_lines(overview: Overview) -> list[Line]:
@@ -138,8 +132,12 @@ def _attention_lines(overview: Overview) -> list[Line]:
     return alerts or [Line(_("Nothing needs attention."))]
 
 
-def _format_age(overview: Overview, since: datetime) -> str:
-    return format_duration(max(round((overview.now - since).total_seconds()), 0))
+def _format_age(overview: Overview, since: datetime | None) -> str:
+    return _format_span(overview.now - since) if since else ""
+
+
+def _format_span(span: timedelta) -> str:
+    return format_duration(max(round(span.total_seconds()), 0))
 
 
 def _queue_table(overview: Overview) -> list[str]:
@@ -147,17 +145,10 @@ def _queue_table(overview: Overview) -> list[str]:
     run_stats = overview.past.queues if overview.past else {}
     rows = []
     for queue in _sort_by_runs({**dict.fromkeys(backlogs, Tally()), **run_stats}):
-        backlog = backlogs.get(queue)
-        ready_text = (
-            format_capped_count(backlog.ready, DEPTH_LIMIT if backlog.is_capped else backlog.ready + 1)
-            if backlog
-            else "0"
-        )
-        oldest_age = _format_age(overview, backlog.ready_since) if backlog and backlog.ready_since else ""
-        state = _("paused") if backlog and backlog.paused_at else oldest_age
-        rows.append(
-            [truncate_name(queue), ready_text, state, *_run_stat_cells(run_stats.get(queue, Tally()), overview)]
-        )
+        backlog, tally = backlogs.get(queue, stats.QueueBacklog("", queue)), run_stats.get(queue, Tally())
+        ready = format_capped_count(backlog.ready, DEPTH_LIMIT) if backlog.is_capped else format_number(backlog.ready)
+        state = _("paused") if backlog.paused_at else _format_age(overview, backlog.ready_since)
+        rows.append([truncate_name(queue), ready, state, *_run_stat_cells(tally, overview)])
     return _format_table((_("QUEUE"), _("READY"), _("OLDEST"), *_run_stat_headers()), rows)
 
 
@@ -194,7 +185,7 @@ def _limit_table(overview: Overview) -> list[str]:
         overall_usage, waiting = limit.whole, limit.whole.waiting
         if overall_usage.running or waiting.number or overall_usage.status != "open":
             status = status_labels[overall_usage.status].lower()
-            oldest_age = _format_age(overview, waiting.since) if waiting.since else ""
+            oldest_age = _format_age(overview, waiting.since)
             counts = [format_number(overall_usage.running), waiting.shown]
             rows.append([truncate_name(limit.name), status, _format_limit_value(limit), *counts, oldest_age])
     return _format_table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)

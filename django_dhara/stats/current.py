@@ -105,16 +105,16 @@ class QueueBacklog(NamedTuple):
 
     backend: str
     queue: str
-    ready: int
-    scheduled: int
+    ready: int = 0
+    scheduled: int = 0
     #: The number of scheduled tasks that have failed before.
-    retries: int
-    is_capped: bool
+    retries: int = 0
+    is_capped: bool = False
     #: When the oldest ready task became ready.
-    ready_since: datetime | None
+    ready_since: datetime | None = None
     #: When the next retry is due.
-    next_retry: datetime | None
-    paused_at: datetime | None
+    next_retry: datetime | None = None
+    paused_at: datetime | None = None
     #: `awaiting` counts the HELD tasks with unmet dependencies. `in_line` counts the HELD tasks that are held back by a
     #: limit or a paused function. `in_line` is capped at `DEPTH_LIMIT`. `awaiting` is capped at `MAX_AWAITING` across
     #: all queues.
@@ -218,10 +218,9 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         rows = execute(_WAITING, {"backend": backend})
         held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
-    for row in held_counts:
-        backlog = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
-        awaiting, in_line, is_capped = row[2:]
-        queues[row[:2]] = backlog._replace(
+    for backend_alias, queue, awaiting, in_line, is_capped in held_counts:
+        backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
+        queues[backend_alias, queue] = backlog._replace(
             awaiting=backlog.awaiting + awaiting,
             in_line=backlog.in_line + in_line,
             is_held_capped=backlog.is_held_capped or is_capped,
