@@ -170,8 +170,7 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     """
     with _time_limited_executor(alias) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-        grouped_tallies = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
-    points, pairs, workers = (grouped_tallies[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
+        points, pairs, workers = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
     return History(
         range_,
         window.ends,
@@ -205,7 +204,7 @@ def series(
     with _time_limited_executor(alias) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
-        [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),)).values()
+        [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),))
     tallies: dict[str, dict[datetime, Tally]] = defaultdict(dict)
     for (*name, start), tally in grouped_tallies.items():
         tallies[str(name[0]) if name else ""][start] = tally
@@ -226,14 +225,14 @@ def totals(
     with _time_limited_executor(alias) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
-        [grouped_tallies] = _read_tallies(execute, window, ((column,),)).values()
+        [grouped_tallies] = _read_tallies(execute, window, ((column,),))
     return {str(name): tally for (name,), tally in sorted(grouped_tallies.items(), key=str) if name}
 
 
 def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[str, Tally]:
     """Return the totals of a range by function, for a caller that has its own connection and time limit."""
     window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-    [tallies] = _read_tallies(execute, window, (("function",),), with_histograms=False).values()
+    [tallies] = _read_tallies(execute, window, (("function",),), with_histograms=False)
     return {function: tally for (function,), tally in tallies.items()}
 
 
@@ -316,11 +315,9 @@ GROUP BY GROUPING SETS ({sets})
 
 def _read_tallies(
     execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...], *, with_histograms: bool = True
-) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
+) -> list[dict[tuple[Any, ...], Tally]]:
     """Return one dictionary per grouping set. Each dictionary maps the set's column values to a `Tally`."""
-    tallies: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {
-        grouping_set: defaultdict(Tally) for grouping_set in sets
-    }
+    tallies = {grouping_set: defaultdict[tuple[Any, ...], Tally](Tally) for grouping_set in sets}
     for names, values, (run, wait, since, *counts) in _query_grouping_sets(execute, window, _COUNTS, sets):
         tally = tallies[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
@@ -332,7 +329,7 @@ def _read_tallies(
         for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, histogram_sets, "code"):
             tally, (key, is_wait) = tallies[names][values], divmod(code, 2)
             (tally.wait if is_wait else tally.run)[key] = int(count)
-    return tallies
+    return list(tallies.values())
 
 
 def _query_grouping_sets(
@@ -351,13 +348,10 @@ def _query_grouping_sets(
         source=window.source,
         sets=", ".join(f"({', '.join([*grouping_set, *extra_columns])})" for grouping_set in sets),
     )
-    sets_by_bitmask = {
-        int("".join("01"[name not in grouping_set] for name in columns), 2): (
-            grouping_set,
-            [1 + columns.index(name) for name in grouping_set],
-        )
-        for grouping_set in sets
-    }
+    sets_by_bitmask = {}
+    for names in sets:
+        bitmask = int("".join("01"[name not in names] for name in columns), 2)
+        sets_by_bitmask[bitmask] = names, [1 + columns.index(name) for name in names]
     for row in execute(text, window.parameters):
         names, indexes = sets_by_bitmask[row[0]]
         yield names, tuple([row[index] for index in indexes]), row[1 + len(columns) :]

@@ -197,21 +197,13 @@ def _read_limit_states(
     overrides = _read_overrides(execute, backend, names)
     rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
     counts = Counter({(name, rank): count for name, rank, count in rows})
-
-    def make_state(name: str) -> LimitState:
+    states = []
+    for name in names:
         waiting_depth = sum_depths(lane.depth for lane in lanes if name in lane.names)
         overall_state = KeyState("", capacities[name], overrides[name], counts[name, _RUNNING], waiting_depth)
-        return LimitState(
-            backend,
-            name,
-            *limits[name],
-            overall_state,
-            counts[name, _OVERRIDDEN],
-            counts[name, _PAUSED],
-            counts[name, _THROTTLED],
-        )
-
-    return [make_state(name) for name in names]
+        key_counts = counts[name, _OVERRIDDEN], counts[name, _PAUSED], counts[name, _THROTTLED]
+        states.append(LimitState(backend, name, *limits[name], overall_state, *key_counts))
+    return states
 
 
 _OVERRIDES = f"""/* dhara:stats_overrides */
@@ -237,15 +229,11 @@ WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MA
 
 
 def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) -> list[PausedFunction]:
-    return [
-        PausedFunction(
-            backend,
-            path,
-            PauseInfo(*pause),
-            sum_depths(backlog.depth for backlog in lanes if backlog.lane.function == path),
-        )
-        for path, *pause in execute(_FUNCTIONS, {"backend": backend})
-    ]
+    functions = []
+    for path, *pause in execute(_FUNCTIONS, {"backend": backend}):
+        waiting_depth = sum_depths(backlog.depth for backlog in lanes if backlog.lane.function == path)
+        functions.append(PausedFunction(backend, path, PauseInfo(*pause), waiting_depth))
+    return functions
 
 
 class TaskUnderLimit(NamedTuple):
@@ -345,14 +333,11 @@ def _read_key_states(
     depths = limit_backlog.count_line_depths(
         execute, limit.backend, [line for key_lines in lines.values() for line in key_lines]
     )
-    waiting_depths = {
-        value: sum_depths([Depth(0, is_partial), *map(depths.__getitem__, key_lines)])
-        for value, key_lines in lines.items()
-    }
-    return [
-        KeyState(value, capacities[key], overrides[key], capacities[key].running, waiting_depths[value])
-        for key, value in keys.items()
-    ]
+    states = []
+    for key, value in keys.items():
+        waiting_depth = sum_depths([Depth(0, is_partial), *(depths[line] for line in lines[value])])
+        states.append(KeyState(value, capacities[key], overrides[key], capacities[key].running, waiting_depth))
+    return states
 
 
 _SLOT_HOLDERS = f"""/* dhara:stats_slots */

@@ -88,9 +88,7 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
     items: dict[str, AttentionItem] = {}
     if facts.workers is None or facts.waiting is None:
         return items
-    for backend in {queue.backend for queue in facts.waiting} - {
-        w.backend for w in facts.workers if w.status == "alive"
-    }:
+    for backend in {queue.backend for queue in facts.waiting} - _served_backends(facts):
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready_count = sum(queue.ready for queue in queues)
@@ -151,6 +149,10 @@ def _describe_trend(queue: str, facts: Facts, wait_seconds: float) -> str:
     return _("the wait is shrinking") if wait_seconds < 0.8 * median_wait else _("the wait is stable")
 
 
+def _served_backends(facts: Facts) -> set[str]:
+    return {worker.backend for worker in facts.workers or () if worker.status == "alive"}
+
+
 def _is_served(facts: Facts, backend: str, queue: str) -> bool:
     return facts.workers is None or any(worker.serves(backend, queue) for worker in facts.workers)
 
@@ -160,15 +162,9 @@ def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
     for summary in facts.held_tasks or ():
         is_served = partial(_is_served, facts, summary.backend)
         for problem in held_problems.find_held_problems(summary, facts.now, is_served):
-            level, fields = levels.get(problem.reason, "warning"), (problem.backend, problem.queue, problem.function)
-            yield AttentionItem(
-                problem.reason,
-                level,
-                held_problems.describe_problem(problem),
-                problem.depth.since,
-                *fields,
-                problem.depth.number,
-            )
+            level, sentence = levels.get(problem.reason, "warning"), held_problems.describe_problem(problem)
+            depth, fields = problem.depth, (problem.backend, problem.queue, problem.function)
+            yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number)
 
 
 class _Failure(NamedTuple):
@@ -177,6 +173,7 @@ class _Failure(NamedTuple):
     function: str
     tally: Tally
     range: Range
+    level: Level
     #: The function's runs in the last 5 minutes, or in the whole period if the recent ones could not be loaded.
     recent: Tally
 
@@ -188,19 +185,19 @@ class _Failure(NamedTuple):
 
 def _find_failures(facts: Facts) -> Iterator[_Failure]:
     seen_functions = set()
-    for past in (facts.lately, facts.past):
-        for function, tally in (past.functions if past else {}).items():
-            if past and function not in seen_functions and failure_level(tally.failed, tally.completed):
+    for past in filter(None, (facts.lately, facts.past)):
+        for function, tally in past.functions.items():
+            if function not in seen_functions and (level := failure_level(tally.failed, tally.completed)):
                 seen_functions.add(function)
                 recent_tally = facts.lately.functions.get(function, Tally()) if facts.lately else tally
-                yield _Failure(function, tally, past.range, recent_tally)
+                yield _Failure(function, tally, past.range, level, recent_tally)
 
 
 def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
     for failure in _find_failures(facts):
         if not failure.has_recovered:
             message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) failed in %(range)s.")
-            yield _failure_item(failure, message, _failure_severity(failure.tally))
+            yield _failure_item(failure, message, failure.level)
 
 
 def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
@@ -215,26 +212,19 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
                 "Failed runs in the last 5 minutes: %(recent_failures)s."
             )
             has_succeeded = failure.recent.completed > 0
-            yield _failure_item(failure, message, "notice" if has_succeeded else _failure_severity(failure.tally))
-
-
-def _failure_severity(tally: Tally) -> Level:
-    return failure_level(tally.failed, tally.completed) or "warning"
+            yield _failure_item(failure, message, "notice" if has_succeeded else failure.level)
 
 
 def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
-    function, tally, recent_tally = failure.function, failure.tally, failure.recent
+    function, tally, recent = failure.function, failure.tally, failure.recent
+    recent_counts = {"done": format_number(recent.failed), "of": format_number(recent.completed + recent.failed)}
     message = sentence % {
         "function": isolate_name(function),
         "failed": format_number(tally.failed),
         "runs": format_number(tally.completed + tally.failed),
         "share": f"{tally.failure_share:.0%}",
         "range": describe_range(failure.range),
-        "recent_failures": _("%(done)s of %(of)s")
-        % {
-            "done": format_number(recent_tally.failed),
-            "of": format_number(recent_tally.completed + recent_tally.failed),
-        },
+        "recent_failures": _("%(done)s of %(of)s") % recent_counts,
     }
     return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
 
@@ -353,7 +343,7 @@ def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
 
 
 def _check_schedules(facts: Facts) -> Iterator[AttentionItem]:
-    served_backends = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
+    served_backends = _served_backends(facts)
     for problem in facts.agenda.troubled if facts.agenda else ():
         if problem.reason != "late" or facts.workers is not None:
             yield schedule_problem_item(problem, served_backends)
