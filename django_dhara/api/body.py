@@ -28,11 +28,8 @@ def read_body(request: HttpRequest) -> None:
         Problem: the body is too large, or its content type is not JSON.
     """
     max_bytes = project.read_with_fallbacks().api_max_body_bytes
-    if _content_length(request) > max_bytes:
-        raise _too_large_error(max_bytes)
-    data = request.read(max_bytes + 1)
-    if len(data) > max_bytes:
-        raise _too_large_error(max_bytes)
+    if _content_length(request) > max_bytes or len(data := request.read(max_bytes + 1)) > max_bytes:
+        raise Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
     if data and request.content_type != "application/json":
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     request._body = data  # noqa: SLF001 - Django caches `request.body` in this attribute
@@ -43,10 +40,6 @@ def _content_length(request: HttpRequest) -> int:
         return int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:
         return 0
-
-
-def _too_large_error(max_bytes: int) -> Problem:
-    return Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
 
 
 #: A client that sends one of these expects it to narrow or change a request, even if the endpoint has no such field.

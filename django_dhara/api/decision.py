@@ -21,6 +21,7 @@ from django_dhara.access.starts import follower_names, may_start
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.database.sql import chunks
+from django_dhara.operate.fleet import serves_queue
 from django_dhara.search.flow import is_within_queues
 from django_dhara.tasks import Task, registry
 
@@ -82,7 +83,8 @@ def allows(caller: Caller, subject: Subject) -> bool:
         case models.BulkChange():  # a bulk change only affects the queues of the caller who started it
             return subject.user_name == caller.name
         case models.Worker():
-            return any(_serves_queue(subject, queue) for queue in caller.queues)
+            included, excluded = queue_names(subject.queues), queue_names(subject.exclude_queues)
+            return any(serves_queue(queue, included, excluded) for queue in caller.queues)
         case AllQueues():
             return False
         case _:
@@ -131,11 +133,6 @@ def _function_queue(function: str) -> str | None:
         registry.discover()
     task = registry.known(function)
     return task.queue_name if task else None
-
-
-def _serves_queue(worker: models.Worker, queue: str) -> bool:
-    include = queue_names(worker.queues)
-    return queue not in queue_names(worker.exclude_queues) and (not include or queue in include)
 
 
 def queue_names(column: Any) -> list[str]:

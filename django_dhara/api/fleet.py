@@ -117,22 +117,10 @@ def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> sc
 
 
 def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
-    return schemas.Worker(
-        id=row.id,
-        name=row.name,
-        backend=row.backend,
-        host=row.host,
-        pid=row.pid,
-        version=row.version,
-        status=row.status,
-        queues=_allowed_queues(decision.queue_names(row.queues), caller),
-        exclude_queues=_allowed_queues(decision.queue_names(row.exclude_queues), caller),
-        concurrency=row.concurrency,
-        started_at=row.started_at,
-        heartbeat_at=row.heartbeat_at,
-        stopped_at=row.stopped_at,
-        memory_bytes=row.memory_bytes,
-    )
+    fields = {name: getattr(row, name) for name in schemas.Worker.model_fields}
+    for name in ("queues", "exclude_queues"):
+        fields[name] = _allowed_queues(decision.queue_names(fields[name]), caller)
+    return schemas.Worker(**fields)
 
 
 @endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS)

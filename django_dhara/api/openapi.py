@@ -98,7 +98,8 @@ def document(prefix: str) -> dict[str, Any]:
     for path in spec["paths"].values():
         for method, operation in path.items():
             _complete_operation(method, operation)
-    spec["paths"] = dict(sorted(spec["paths"].items(), key=lambda item: _TAGS.index(_path_tag(item[1]))))
+    tags = {path: next(iter(methods.values()))["tags"][0] for path, methods in spec["paths"].items()}
+    spec["paths"] = dict(sorted(spec["paths"].items(), key=lambda item: _TAGS.index(tags[item[0]])))
     return spec
 
 
@@ -106,11 +107,6 @@ def document(prefix: str) -> dict[str, Any]:
 def _generate_schema_json(prefix: str) -> str:
     """Return django-ninja's OpenAPI schema as JSON. It is cached because generating it takes half a second."""
     return json.dumps(dict(api.get_openapi_schema(path_prefix=prefix)))
-
-
-def _path_tag(methods: dict[str, Any]) -> str:
-    tag: str = next(iter(methods.values()))["tags"][0]
-    return tag
 
 
 def _complete_operation(method: str, operation: dict[str, Any]) -> None:
@@ -178,7 +174,6 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
     """Yield the endpoints of the OpenAPI document `described`, in the order in which they are listed."""
     for path, methods in described["paths"].items():
         for method, operation in methods.items():
-            body = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
             responses = operation["responses"]
             yield Operation(
                 id=operation["operationId"],
@@ -187,13 +182,9 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
                 summary=operation["summary"],
                 description=operation.get("description", "").partition("\n")[2].strip(),
                 parameters=[_describe_parameter(parameter) for parameter in operation.get("parameters", [])],
-                body=_describe_schema(body) if body else "",
+                body=_describe_content(operation["requestBody"]) if "requestBody" in operation else "",
                 needs=_describe_requirement(*operation["security"]),
-                answers=[
-                    (status, _describe_response(response))
-                    for status, response in responses.items()
-                    if int(status) < 300
-                ],
+                answers=[(status, _describe_content(responses[status])) for status in responses if int(status) < 300],
                 problems=[status for status in responses if int(status) >= 400],
             )
 
@@ -218,8 +209,8 @@ def _describe_parameter(parameter: dict[str, Any]) -> Value:
     return Value(parameter["name"], _describe_schema(schema), parameter["required"], parameter.get("description", ""))
 
 
-def _describe_response(response: dict[str, Any]) -> str:
-    return _describe_schema(response["content"]["application/json"]["schema"])
+def _describe_content(message: dict[str, Any]) -> str:
+    return _describe_schema(message["content"]["application/json"]["schema"])
 
 
 def _describe_schema(schema: dict[str, Any]) -> str:

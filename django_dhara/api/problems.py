@@ -124,12 +124,8 @@ def from_exception(error: BaseException) -> Problem | None:
             return Problem("too-large", "The body is too large.")
         case SuspiciousOperation() | BadRequest() | UnreadablePostError():
             return Problem("malformed", "Malformed request.")
-    return _from_parser_error(error) or _from_database_error(error)
-
-
-def _from_parser_error(error: BaseException) -> Problem | None:
-    """Return the `Problem` that `StrictParser` raised, if any. django-ninja wraps it in its own exception."""
-    return error.__cause__ if isinstance(error.__cause__, Problem) else None
+    # django-ninja wraps a `Problem` that `StrictParser` has raised in its own exception.
+    return error.__cause__ if isinstance(error.__cause__, Problem) else _from_database_error(error)
 
 
 def _from_database_error(error: BaseException) -> Problem | None:

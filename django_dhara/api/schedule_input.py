@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from django_dhara import cron, every
 from django_dhara.api import enqueue, schedule_schemas, serializers
@@ -17,8 +17,6 @@ from django_dhara.schedules.define import Definition, build_definition
 from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
-
-_T = TypeVar("_T")
 
 
 class CurrentCall(NamedTuple):
@@ -132,7 +130,7 @@ def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Rec
     return partial(cron, item.cron, tz=item.tz)
 
 
-def _call_for_field(field: str, factory: Callable[[], _T]) -> _T:
+def _call_for_field(field: str, factory: Callable[[], Recurrence]) -> Recurrence:
     try:
         return factory()
     except (ScheduleError, OverflowError) as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 
 from django.http import HttpRequest
 from pydantic import BaseModel
@@ -61,8 +61,7 @@ def allowed_functions(caller: Caller) -> list[str]:
 
     Functions in a module that cannot be imported are omitted.
     """
-    with suppress(Exception):
-        registry.discover()
+    registry.importable()
     tasks_by_path = {path: registry.known(path) for _, _, path in registry.loaded()}
     return sorted(path for path, task in tasks_by_path.items() if task and decision.allows(caller, task.queue_name))
 

@@ -80,8 +80,7 @@ def _add_cache_headers(request: HttpRequest, response: HttpResponse) -> HttpResp
     if request.method != "GET" or response.status_code != 200:
         return response
     set_response_etag(response)
-    conditional_response: HttpResponse | None = get_conditional_response(request, response["ETag"], None, response)
-    return response if conditional_response is None else conditional_response
+    return get_conditional_response(request, response["ETag"], None, response) or response
 
 
 def _not_found(request: HttpRequest) -> HttpResponse:
