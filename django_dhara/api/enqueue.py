@@ -174,12 +174,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     check_call(call, item.payload)
     [call] = route([call])
     try:
-        with scope.time_limited_transaction(backend_of(call.task).settings.database):
-            _check_after(item, _visible_upstreams([item], call, caller))
-            guesses.refuse_guesses([call], caller, "idempotency_key")
-            [result] = enqueue_many([call])
-            check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
-            return result
+        return _write([item], [call], caller, "")[0]
     except TaskResultDoesNotExist:
         raise Problem("invalid", _UPSTREAM_DELETED, field="after") from None
     except IdempotencyConflict as error:
@@ -196,7 +191,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     try:
         calls = route(calls, "tasks")
         _check_same_backend(calls)
-        return _write_all(items, calls, caller)
+        return _write(items, calls, caller, "tasks[{}].")
     except (ArgumentsError, PayloadError):
         for position, (call, item) in enumerate(zip(calls, items, strict=True)):
             _call_at_position(position, check_call, call, item.payload)
@@ -215,17 +210,16 @@ def _check_same_backend(calls: Sequence[Call]) -> None:
             raise Problem("invalid", detail, field=f"tasks[{position}].type")
 
 
-def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
-    with scope.time_limited_transaction(backend_of(calls[0].task).settings.database):
-        upstreams = _visible_upstreams(items, calls[0], caller)
-        for position, item in enumerate(items):
-            _call_at_position(position, _check_after, item, upstreams)
-        guesses.refuse_guesses(calls, caller, "tasks[{}].idempotency_key")
+def _write(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller, prefix: str) -> Sequence[TaskResult]:
+    """Enqueue the calls. In an error, `prefix` comes before the field's name, with `{}` for the call's position."""
+    database = backend_of(calls[0].task).settings.database
+    with scope.time_limited_transaction(database):
+        _check_after(items, database, caller, prefix)
+        guesses.refuse_guesses(calls, caller, f"{prefix}idempotency_key")
         results = enqueue_many(calls)
         for position, (item, result) in enumerate(zip(items, results, strict=True)):
-            _call_at_position(
-                position, check_duplicate, result, caller, "idempotency_key" if item.idempotency_key else "type"
-            )
+            field = "idempotency_key" if item.idempotency_key else "type"
+            check_duplicate(result, caller, prefix.format(position) + field)
     return results
 
 
@@ -260,19 +254,15 @@ def check_call(call: Call, raw_payload: dict[str, Any]) -> None:
         raise Problem("invalid", detail, field="payload") from None
 
 
-def _visible_upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
-    """Return the ids listed in `after` that refer to existing tasks that the caller may access."""
-    if not (ids := {id_ for item in items for id_ in item.after or ()}):
-        return set()
-    alias = backend_of(call.task).settings.database
-    rows = Row.objects.using(alias).only("queue")
-    return {row.id for chunk in chunks(list(ids)) for row in rows.filter(id__in=chunk) if decision.allows(caller, row)}
-
-
-def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
-    for position, id_ in enumerate(item.after or ()):
-        if id_ not in upstreams:
-            raise Problem("invalid", _NO_UPSTREAM.format(id_), field=f"after[{position}]")
+def _check_after(items: Sequence[NewTask], database: str, caller: Caller, prefix: str) -> None:
+    """Raise `Problem` unless the ids listed in `after` refer to existing tasks that the caller may access."""
+    ids = list({id_ for item in items for id_ in item.after or ()})
+    rows = Row.objects.using(database).only("queue")
+    visible = {row.id for chunk in chunks(ids) for row in rows.filter(id__in=chunk) if decision.allows(caller, row)}
+    for position, item in enumerate(items):
+        for index, id_ in enumerate(item.after or ()):
+            if id_ not in visible:
+                raise Problem("invalid", _NO_UPSTREAM.format(id_), field=f"{prefix.format(position)}after[{index}]")
 
 
 def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
