@@ -157,20 +157,18 @@ def option_parser(option: str) -> Callable[[str], Any]:
 
 
 def parse_count(raw: str) -> int:
-    if not _is_integer(raw) or not 1 <= int(raw) <= 10**9:
-        raise argparse.ArgumentTypeError(f"must be a whole number of 1 or more, not {raw!r}")
-    return int(raw)
+    return _parse_integer(raw, 1, 10**9, "a whole number of 1 or more")
 
 
 def parse_port(raw: str) -> int:
-    if not _is_integer(raw) or not 0 <= int(raw) <= 65_535:
-        raise argparse.ArgumentTypeError(f"must be a port from 0 to 65535, not {raw!r}")
+    return _parse_integer(raw, 0, 65_535, "a port from 0 to 65535")
+
+
+def _parse_integer(raw: str, least: int, most: int, expected: str) -> int:
+    """Parse a text that consists only of digits and is short enough for `int()`."""
+    if not (raw.isdecimal() and len(raw) <= 20 and least <= int(raw) <= most):
+        raise argparse.ArgumentTypeError(f"must be {expected}, not {raw!r}")
     return int(raw)
-
-
-def _is_integer(raw: str) -> bool:
-    """Return whether the text consists only of digits and is short enough for `int()`."""
-    return raw.isdecimal() and len(raw) <= 20
 
 
 def duration_parser(unit: str, most: int) -> Callable[[str], float]:

@@ -69,9 +69,7 @@ def _is_ignored(node: Any) -> bool:
     match node:
         case ast.Pass() | ast.Expr(value=ast.Constant()):
             return True
-        case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-            return name in _GRAPH_ATTRIBUTES
-        case ast.AugAssign(target=ast.Name(id=name)):
-            return name in _GRAPH_ATTRIBUTES
+        case ast.Assign(targets=[target]) | ast.AnnAssign(target=target) | ast.AugAssign(target=target):
+            return isinstance(target, ast.Name) and target.id in _GRAPH_ATTRIBUTES
         case _:
             return False

@@ -20,7 +20,7 @@ from django_dhara.humanize import (
     strip_isolates,
     truncate_name,
 )
-from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerInfo
+from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
 from django_dhara.stats.limits import LimitState, PausedFunction
 from django_dhara.stats.schedules import ScheduleOverview
 
@@ -206,6 +206,7 @@ def _format_limit_value(limit: LimitState) -> str:
 
 
 def _worker_table(overview: Overview) -> list[str]:
+    """Format a table of the workers. Those that are not alive come first; then they are ordered by host and pid."""
     run_stats = overview.past.workers if overview.past else {}
     status_labels = {"alive": _("alive"), "draining": _("draining"), "late": _("LATE"), "lost": _("LOST")}
     rows = [
@@ -216,14 +217,9 @@ def _worker_table(overview: Overview) -> list[str]:
             format_number(run_stats.get(worker.id, Tally()).runs),
             _format_age(overview, worker.heartbeat_at),
         ]
-        for worker in sorted(overview.workers or (), key=_worker_sort_key)
+        for worker in sorted(overview.workers or (), key=lambda worker: (worker.lives, worker.host, worker.pid))
     ]
     return _format_table((_("WORKER"), _("STATUS"), _("SLOTS"), _("RUNS"), _("HEARTBEAT")), rows)
-
-
-def _worker_sort_key(worker: WorkerInfo) -> tuple[bool, str, int]:
-    """Return a sort key that puts workers that are not alive first, and then orders by host and process id."""
-    return worker.lives, worker.host, worker.pid
 
 
 # ---------------------------------------------------------------------------------------------------- table layout

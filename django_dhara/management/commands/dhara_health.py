@@ -51,10 +51,14 @@ class Command(flags.Command):
 
     def handle(self, *args: Any, **options: Any) -> None:
         findings = self._examine(options)
-        is_healthy = all(finding.is_good for finding in findings)
-        self.stdout.write(_as_json(findings) if options["format"] == "json" else _as_text(findings))
+        failures = [finding for finding in findings if not finding.is_good]
+        status = "failed" if failures else "ok"
+        if options["format"] == "json":
+            self.stdout.write(json.dumps({"status": status, "checks": [finding.as_dict() for finding in findings]}))
+        else:
+            self.stdout.write(f"{status}: {'; '.join(finding.reason for finding in failures or findings)}")
         self.stdout.flush()
-        sys.exit(0 if is_healthy else 1)
+        sys.exit(1 if failures else 0)
 
     def _examine(self, options: dict[str, Any]) -> list[CheckResult]:
         if options["heartbeat_file"]:
@@ -87,15 +91,3 @@ def _check_heartbeat_file(path: Path, max_age: float) -> CheckResult:
     return CheckResult(
         "heartbeat", is_fresh, f"the control loop last ran {max(age, 0):.0f} s ago (limit {max_age:g} s)"
     )
-
-
-def _as_text(findings: list[CheckResult]) -> str:
-    failures = [finding.reason for finding in findings if not finding.is_good]
-    if failures:
-        return f"failed: {'; '.join(failures)}"
-    return f"ok: {'; '.join(finding.reason for finding in findings)}"
-
-
-def _as_json(findings: list[CheckResult]) -> str:
-    status = "ok" if all(finding.is_good for finding in findings) else "failed"
-    return json.dumps({"status": status, "checks": [finding.as_dict() for finding in findings]})

@@ -44,8 +44,11 @@ class Command(flags.Command):
         backend_options = _with_retention(backend.settings, options)
         execute = sql.on(backend_options.database)
         if options["dry_run"]:
+            database, keyed_seconds = backend_options.database, backend_options.retain_keyed_seconds
             for state, seconds in pruner.get_retention_periods(backend_options):
-                count = _count_expired(execute, backend_options, backend.alias, state, seconds)
+                count = old_tasks.count_expired(
+                    execute, database, backend.alias, state, older_than=seconds, keyed_older_than=keyed_seconds
+                )
                 self.stdout.write(f"{state}: {count} would be deleted")
             if count := retention.count_unneeded(execute, retention.Section(backend.alias, State.COMPLETED, "erase")):
                 self.stdout.write(f"{count} would be erased")
@@ -65,13 +68,6 @@ def _with_retention(backend_options: Options, options: dict[str, Any]) -> Option
     days = {category: options[f"{category}_days"] for category in _RETENTION}
     seconds = {f"retain_{category}_seconds": value * 86_400 for category, value in days.items() if value is not None}
     return dataclasses.replace(backend_options, **seconds)
-
-
-def _count_expired(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
-    keyed_seconds = options.retain_keyed_seconds
-    return old_tasks.count_expired(
-        execute, options.database, backend, state, older_than=seconds, keyed_older_than=keyed_seconds
-    )
 
 
 def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:

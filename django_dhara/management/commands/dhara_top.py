@@ -73,9 +73,7 @@ class _View:
         error_lines = [Line(overview_text.truncate(self._error_message, width), "harm")] if self._error_message else []
         if self._overview is None:
             return error_lines
-        title = overview_text.truncate(
-            f"{overview_command.format_title(self._backend, self._overview)}  {overview_command.KEY_HELP}", width
-        )
+        title = f"{overview_command.format_title(self._backend, self._overview)}  {overview_command.KEY_HELP}"
         first_line, *other_lines = overview_text.format_overview(
             self._overview, title, width=width, height=height - len(error_lines)
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 from importlib import import_module
@@ -74,11 +73,12 @@ def _has_same_slots(croniter: Any, original_line: str, translated_line: str) -> 
         if len(original_line.split()) == 5
         else [(original_line, translated_line)]
     )
-    return all(
-        expected == actual
-        for original_part, translated_part in pairs
-        for expected, actual in zip_longest(_croniter_slots(croniter, original_part), _dhara_slots(translated_part))
-    )
+    for original_part, translated_part in pairs:
+        expected_slots = islice(croniter(original_part, START).all_next(datetime), SLOTS)
+        actual_slots = islice(cron(translated_part, tz="UTC").upcoming(START), SLOTS)
+        if any(expected != actual for expected, actual in zip_longest(expected_slots, actual_slots)):
+            return False
+    return True
 
 
 def _split_line(line: str) -> list[str]:
@@ -88,11 +88,3 @@ def _split_line(line: str) -> list[str]:
     """
     minute, hour, *days = line.split()
     return [f"{minute} * * * *", f"0 {hour} * * *", f"0 0 {' '.join(days)}"]
-
-
-def _croniter_slots(croniter: Any, line: str) -> Iterator[datetime]:
-    return islice(croniter(line, START).all_next(datetime), SLOTS)
-
-
-def _dhara_slots(line: str) -> Iterator[datetime]:
-    return islice(cron(line, tz="UTC").upcoming(START), SLOTS)
