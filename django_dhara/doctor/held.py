@@ -59,11 +59,9 @@ _PROBLEM_TYPES = {
 
 def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
     summary, now = held_problems.read_held_summary(case.db.execute, case.alias), current.read_time(case.db.execute)
-    yield from (
-        _build_finding(problem, now)
-        for problem in held_problems.find_held_problems(summary, now, case.serves)
-        if problem.reason in _PROBLEM_TYPES
-    )
+    for problem in held_problems.find_held_problems(summary, now, case.serves):
+        if problem.reason in _PROBLEM_TYPES:
+            yield _build_finding(problem, now)
     due_queues = {backlog_entry.lane.queue for backlog_entry in summary.survey.backlogs if backlog_entry.depth.since}
     for queue in sorted((case.paused.keys() & due_queues) - case.ready_queues.keys()):
         description = (

@@ -170,12 +170,11 @@ def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
                 f"and a function with atomic=True may take {format_duration(longest_timeout)}"
             )
             yield SESSION_TIMEOUT.finding(description, name=name, undo=reset_instructions(case, name))
-    value = float(case.settings["idle_session_timeout"]) / 1000
+    name = "idle_session_timeout"
+    value = float(case.settings[name]) / 1000
     if value and not case.session.is_pooled and any(backend.settings.notify for backend in case.backends):
-        description = f"idle_session_timeout is {format_duration(value)}"
-        yield SESSION_TIMEOUT.finding(
-            description, name="idle_session_timeout", undo=reset_instructions(case, "idle_session_timeout")
-        )
+        description = f"{name} is {format_duration(value)}"
+        yield SESSION_TIMEOUT.finding(description, name=name, undo=reset_instructions(case, name))
 
 
 def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:

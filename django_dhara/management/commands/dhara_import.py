@@ -76,8 +76,5 @@ def _summary(report: Report, destination: str, *, applied: bool) -> str:
     remainder = f"; {format_count(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
     if not moved_summary:
         return f"Nothing to move{remainder}."
-    return (
-        f"Moved {moved_summary} {destination}{remainder}."
-        if applied
-        else f"With --apply this moves {moved_summary} {destination}{remainder}."
-    )
+    action = "Moved" if applied else "With --apply this moves"
+    return f"{action} {moved_summary} {destination}{remainder}."
