@@ -16,7 +16,7 @@ from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
-from django_dhara.search.language import TEXT, Search, Term
+from django_dhara.search.language import TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 
@@ -55,8 +55,8 @@ def resolve_ids(search: Search, alias: str) -> Search:
     """
 
     def resolve(term: Term) -> Term:
-        is_id = term.field == TEXT and looks_like_id(term.values[0]) and _is_id_of_task(term.values[0].text, alias)
-        return replace(term, field="id") if is_id else term
+        is_task = term.field == TEXT and looks_like_id(term.values[0]) and _is_id_of_task(term.values[0].text, alias)
+        return replace(term, field="id") if is_task else term
 
     return Search(tuple(map(resolve, search.terms)))
 
@@ -190,7 +190,7 @@ def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
 def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
     running_tasks = tasks.running().order_by("worker_id")
     for term in search.of("worker"):
-        if not any(looks_like_id(value) for value in term.values):
+        if not any(is_id(value.text) for value in term.values):
             running_tasks = running_tasks.filter(
                 worker_id__in=[id_ for value in term.values for id_ in find_worker_ids(value, alias)]
             )

@@ -261,6 +261,7 @@ SEARCHES = {
     "worker:box*": "late running",
     "-worker:box7 state:running": "late",
     f"worker:{WORKER}": "running",
+    f'state:running worker:"{WORKER}"': "running",
     "worker:nobody": "",
     "error:Timeout": "dead",
     "error:timeout": "dead",
