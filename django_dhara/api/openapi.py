@@ -27,17 +27,6 @@ _HEADERS = {
 _STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
 #: Matches text in backticks, so that it can be rendered as code. The pattern is applied after HTML escaping.
 _INLINE_CODE_RE = re.compile(r"`([^`<>]+)`")
-#: Models that only define query parameters. They are removed from the document's list of schemas.
-_QUERY_MODELS = (
-    "TaskListQuery",
-    "BackendQuery",
-    "StatsQuery",
-    "ScheduleListQuery",
-    "EventListQuery",
-    "LogQuery",
-    "LimitQuery",
-    "LimitDetailQuery",
-)
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "steps", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: The OpenAPI `links` of the enqueue response. They point to the endpoints that accept the new task's id.
@@ -93,8 +82,9 @@ def document(prefix: str) -> dict[str, Any]:
     spec: dict[str, Any] = json.loads(_generate_schema_json(prefix))
     session = _SECURITY["session"] | {"name": settings.SESSION_COOKIE_NAME}
     spec["components"]["securitySchemes"] = _SECURITY | {"session": session}
-    for name in _QUERY_MODELS:
-        spec["components"]["schemas"].pop(name, None)
+    models = spec["components"]["schemas"]
+    for name in [name for name in models if name.endswith("Query")]:  # these only define query parameters
+        del models[name]
     for path in spec["paths"].values():
         for method, operation in path.items():
             _complete_operation(method, operation)

@@ -66,7 +66,7 @@ class EditingAdmin(DetailAdmin):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.redirect_with_warning(request, missing_schedule_message(object_id))
+            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
         if not self.may_edit(request, row):
             raise PermissionDenied
         return self._edit(request, row, _("Edit"))
