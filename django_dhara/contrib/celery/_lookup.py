@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db.models import F
 from django.utils import timezone
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
@@ -90,6 +91,11 @@ def cancel(ids: Collection[Any]) -> None:
     for entry in map(memory_store().find, ids):
         if entry.state in QUEUED:
             entry.state, entry.finished_at = State.CANCELED, timezone.now()
+
+
+def was_terminated(task: str) -> bool:
+    """Return whether a task was canceled while it was running."""
+    return uses_database() and task_queryset().filter(id=task, cancel_requested_at__lt=F("finished_at")).exists()
 
 
 def _find_by_custom_id(task_id: object) -> Any:

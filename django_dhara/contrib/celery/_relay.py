@@ -132,12 +132,21 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
         return
     # Reload the task, because `task_result` may not include the metadata.
     stored_result = _lookup.get_backend(task_result.backend).get_result(task_result.id)
-    if stored_result.reason != _status.IGNORED_REASON:
-        request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
+    request = _metadata.build_request(stored_result, _metadata.get_metadata(stored_result))
+    if stored_result.reason != _status.IGNORED_REASON and not _is_skipped_step(stored_result, request.parent_id):
         request.args, request.kwargs = _arguments.decode_from_result(stored_result)
-        expired = stored_result.reason == EXPIRED
-        terminated = stored_result.started_at is not None and not expired
+        expired, terminated = stored_result.reason == EXPIRED, _lookup.was_terminated(stored_result.id)
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)
+
+
+def _is_skipped_step(result: TaskResult, parent_id: str | None) -> bool:
+    """Return whether a step is canceled only because its flow has ended early. Celery would never have sent it."""
+    role = _metadata.get_section(_metadata.get_metadata(result), _metadata.FLOW).get("role")
+    if role is None or result.started_at is not None:
+        return False
+    parent = _state.running.get(parent_id or "")
+    is_dropped = parent is not None and role in vars(parent) and not parent.get(role)
+    return is_dropped or result.reason not in (None, EXPIRED)
 
 
 def _on_task_dead(task_result: TaskResult, **named: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from datetime import datetime, timedelta
 from socket import gethostname
 from typing import TYPE_CHECKING, Any
@@ -37,7 +38,7 @@ from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload, typed
-from django_dhara.errors import Cancel, PayloadError, Snooze
+from django_dhara.errors import Cancel, PayloadError, Snooze, TaskTimeout
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
@@ -183,13 +184,15 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     calls = [(retry.sig or same_call, _retry_delay_seconds(retry)) for retry in retries]
     call, seconds = calls[-1]
     is_unchanged = (list(call.args), call.kwargs) == arguments and call.options.keys().isdisjoint(_sending.OPTIONS)
+    cause = last_retry.exc if isinstance(last_retry.exc, Exception) else last_retry
     if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:
-        raise _retries.set_retry_delay(last_retry.exc if isinstance(last_retry.exc, Exception) else last_retry, seconds)
+        raise _retries.set_retry_delay(cause, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
-    forced = {"retries": request.retries + 1, "dhara_place": _successor_position(request)}
+    position = replace(_successor_position(request), retry_of=_status.describe_retry(cause))
+    forced = {"retries": request.retries + 1, "dhara_place": position}
     with _lookup.get_backend().atomic():
         for call, seconds in calls:
             result = _links.send(task, call.args, call.kwargs, options | call.options | forced | {"countdown": seconds})
@@ -276,6 +279,8 @@ def _run_with_signals(
     try:
         signals.task_prerun.send(task, **signal_kwargs)
         state, value = _call(task, request, propagates)
+        if _is_abandoned(request):  # a thread has outlived its time limit, and the task has failed already
+            state, value = states.FAILURE, TaskTimeout("the function has ended after the worker had given up on it")
         outcome = value
         if state == states.SUCCESS:
             if request.dhara:  # before the hooks, which must not be able to change the result
@@ -318,18 +323,22 @@ def _add_pydantic_hint(task: Task, error: Exception) -> None:
 
 def _report_error(task: Task, request: Context, error: Exception) -> str:
     einfo = ExceptionInfo(error)
-    if isinstance(error, Retry):
+    if isinstance(error, Retry) and not _is_abandoned(request):
         _hook(request, task.on_retry, error.exc, request.id, request.args, request.kwargs, einfo)
         signals.task_retry.send(task, request=request, reason=error, einfo=einfo)
         return states.RETRY
     _hook(request, task.on_failure, error, request.id, request.args, request.kwargs, einfo)
     signal_kwargs = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     # If the worker has given up on the run, it sends the signal itself.
-    if not (request.dhara and _notes.get_run(request.dhara).abandoned):
+    if not _is_abandoned(request):
         signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
         if request.dhara and signals.task_failure.has_listeners(task):
             _notes.save_note(request.dhara, reported=True)
     return states.FAILURE
+
+
+def _is_abandoned(request: Context) -> bool:
+    return request.dhara is not None and _notes.get_run(request.dhara).abandoned
 
 
 def _hook(request: Context, hook: Callable[..., object], *arguments: Any) -> None:

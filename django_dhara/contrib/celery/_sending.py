@@ -69,6 +69,8 @@ class FlowPosition:
     part_of: Context | None = None
     #: If this call retries or replaces a task, the Celery id that it inherits from that task.
     continues: str | None = None
+    #: If this call is a retry, its cause; see `_status.describe_retry`.
+    retry_of: list[Any] | None = None
     when: When | None = None
     #: The name of the list in the parent's request that contains this call: "chain", "callbacks" or "errbacks". If the
     #: call follows a group, the value is "body".
@@ -241,7 +243,7 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
             _arguments.build_order_note(task, stored_args, stored_kwargs),
         ),
     )
-    if position.continues and "retries" in options and isinstance(native, NativeTask):
+    if position.retry_of and isinstance(native, NativeTask):
         native = replace(native, unique=None)  # otherwise the retry would count as a duplicate of the running task
     return Call(native, (*position.inputs, *stored_args), stored_kwargs)
 
@@ -267,7 +269,7 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
-    flow = {"role": position.role, **position.followers}
+    flow = {"role": position.role, "retry_of": position.retry_of, **position.followers}
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = (
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()

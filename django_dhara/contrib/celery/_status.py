@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _order, _state, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
+from django_dhara.encoding import payload
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
 
@@ -52,6 +53,9 @@ def get_status(result: TaskResult) -> Status:
     if source.errors:
         state = states.FAILURE if source.state == State.DEAD else states.RETRY
         return Status(state, rebuild_exception(source), source.errors[-1].traceback, source)
+    if cause := _metadata.get_section(_metadata.get_metadata(source), _metadata.FLOW).get("retry_of"):
+        path, args = cause
+        return Status(states.RETRY, _build_exception(path, [_values.decode(args)]) or TaskError(path), source=source)
     return Status(states.PENDING, source=source)
 
 
@@ -91,6 +95,16 @@ def build_error_note(error: BaseException) -> dict[str, Any] | None:
     return None
 
 
+def describe_retry(error: BaseException) -> list[Any]:
+    """Return the class and the `args` of the error that has caused a retry, for the metadata of its new row."""
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    with suppress(Exception):  # they may be too large, or a custom `__repr__` may raise
+        args = [] if is_redacting() else [*map(_encode_or_repr, error.args)]
+        payload.encode_value(args, "args", max_bytes=4096)
+        return [path, args]
+    return [path, []]
+
+
 def _encode_or_repr(value: object) -> Any:
     try:
         return _values.encode(value, "args")
@@ -106,12 +120,16 @@ def rebuild_exception(result: TaskResult) -> Exception:
     candidate_args = [[message] if message else []]
     if error.exception_class_path.endswith(f".{note.get('error')}") and isinstance(note.get("args"), list):
         candidate_args.insert(0, _values.decode(_order.apply_note(note["args"], note.get("order"))))
-    exception_class = _find_imported_object(error.exception_class_path)
+    return _build_exception(error.exception_class_path, candidate_args) or TaskError(f"{class_name}: {message}")
+
+
+def _build_exception(class_path: str, candidate_args: list[Any]) -> Exception | None:
+    exception_class = _find_imported_object(class_path)
     for args in candidate_args if isinstance(exception_class, type) and issubclass(exception_class, Exception) else ():
         with suppress(Exception):  # the constructor may need different arguments
             exception: Exception = exception_class(*args)
             return exception
-    return TaskError(f"{class_name}: {message}")
+    return None
 
 
 def is_unreported_failure(result: TaskResult) -> bool:

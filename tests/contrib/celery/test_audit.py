@@ -28,7 +28,7 @@ import asyncio, dataclasses, datetime, os, pathlib, typing
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
 from {LAYER} import Task, chain, chord, current_app as app, current_task, group
-from {LAYER} import Celery, schedules, shared_task, signals, states
+from {LAYER} import Celery, exceptions, schedules, shared_task, signals, states
 from {LAYER}.result import AsyncResult, GroupResult, ResultSet
 from tests.app.models import Parcel
 from tests.app.typed import Color, Level
@@ -151,6 +151,14 @@ shared_task(base=Base, log=None)(lambda: 1)
     schedules.crontab(hour=randrange(24))  # W143
     schedules.crontab(minute=int(other), nowfun=lambda: datetime.datetime.now())
     os.chdir("/")  # W147
+    self.retry(throw=False)  # W143
+    try: self.retry(countdown=1)  # W143
+    except Exception: self.retry(countdown=2)
+    try: self.retry(countdown=3)
+    except exceptions.Retry: raise
+    except Exception: ...
+    try: self.retry(countdown=4)
+    except OSError: ...
     asyncio.get_event_loop()  # W147
     try: ...
     except (OSError, exceptions.SoftTimeLimitExceeded): ...  # W143

@@ -7,8 +7,8 @@ import pytest
 
 from django_dhara import Unique
 from django_dhara.contrib.celery import Task, _state, chord, signals
-from django_dhara.contrib.celery.exceptions import NotSupported
-from django_dhara.testing import run_all
+from django_dhara.contrib.celery.exceptions import Ignore, NotSupported
+from django_dhara.testing import run_all, run_one
 
 ORDER = {"zebra": Decimal("9.90"), "a": 1}
 
@@ -113,3 +113,58 @@ def test_a_hook_cannot_change_the_result(app, either_backend, echo):
     result = (app.task(base=Changing)(lambda: {"a": 1}).s() | echo.s()).delay()
     run_all()
     assert result.get() == result.parent.get() == {"a": 1}
+
+
+@pytest.mark.parametrize(("text", "args"), [("busy", ("busy",)), ("x" * 5000, ()), ("\0", ())])
+def test_a_retry_in_a_new_row_shows_its_cause(app, either_backend, text, args):
+    result = app.task(bind=True)(lambda self, page: self.retry([page + 1], exc=OSError(text))).delay(1)
+    run_one()
+    assert (result.state, type(result.info), result.info.args) == ("RETRY", OSError, args)
+
+
+def test_a_retry_in_a_new_row_keeps_no_arguments_of_its_cause_with_redaction(app, db, settings):
+    settings.DHARA = {"REDACT": "tests.contrib.celery.test_request.hide"}
+    result = app.task(bind=True)(lambda self, page: self.retry([page + 1], exc=OSError("secret"))).delay(1)
+    run_one()
+    assert (result.state, repr(result.info)) == ("RETRY", "OSError()")
+
+
+def hide(function, payload):
+    return {}
+
+
+@pytest.fixture
+def revoked(transactional_db):
+    revoked = []
+    signals.task_revoked.connect(lambda request, terminated, **named: revoked.append((request.id, terminated)))
+    return revoked
+
+
+@pytest.mark.parametrize("way", ["ignore", "drop", "revoke"])
+def test_the_steps_that_a_flow_skips_are_not_announced_as_revoked(app, revoked, echo, way):
+    @app.task(bind=True)
+    def stop(self):
+        if way == "ignore":
+            raise Ignore
+        self.request.chain = None
+
+    result = (stop.s() | echo.si() | echo.si()).delay()
+    if way == "revoke":
+        result.parent.parent.revoke()
+    run_all()
+    assert (result.state, revoked) == ("REVOKED", [(result.parent.parent.id, False)] * (way == "revoke"))
+
+
+def test_only_a_running_task_is_terminated(app, revoked):
+    waiting = app.task(bind=True, name="waiting")(lambda self: self.retry()).delay()
+    run_one()
+    waiting.revoke()
+
+    @app.task(bind=True)
+    def running(self):
+        self.AsyncResult(self.request.id).revoke(terminate=True)
+        raise OSError
+
+    stopped = running.delay()
+    run_all()
+    assert revoked == [(waiting.id, False), (stopped.id, True)]

@@ -10,13 +10,14 @@ import pytest
 from django.db import OperationalError
 
 from django_dhara import Snooze, task
-from django_dhara.contrib.celery import _status, chord, signals
+from django_dhara.contrib.celery import _notes, _status, chord, signals
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.exceptions import Reject
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.operate.tasks import change
 from django_dhara.run import execution
-from django_dhara.testing import fire, run_all
+from django_dhara.run.state import Stop
+from django_dhara.testing import fire, run_all, run_one
 from tests.app.models import Parcel
 
 
@@ -287,3 +288,25 @@ def test_a_receiver_sees_the_queue_that_a_call_is_routed_to(app, db, echo, setti
     signals.after_task_publish.connect(lambda routing_key, **named: seen.append(routing_key))
     result = echo.apply_async(**options)
     assert (seen, result.native.task.queue_name) == ([queue], queue.replace("celery", "default"))
+
+
+@pytest.mark.parametrize("retries", [False, True])
+def test_a_function_that_outlives_its_time_limit_does_not_succeed_or_retry(app, db, retries):
+    seen = []
+    for signal in signals.task_success, signals.task_retry, signals.task_postrun:
+        signal.connect(lambda signal, state=None, **named: seen.append((signal.name, state)))
+
+    @app.task(bind=True)
+    def overdue(self):
+        _notes.get_run(self.request.dhara).stop_reasons |= {Stop.TIMED_OUT}
+        return self.retry(max_retries=1) if retries else "late"
+
+    overdue.delay()
+    run_one()
+    assert seen == [("task_postrun", "FAILURE")]
+
+
+def test_the_id_that_receivers_have_seen_is_the_key_of_the_row(heard, echo):
+    result = echo.delay()
+    assert result.native.id != result.id
+    assert result.native.task.idempotency_key == f"celery:{result.id}"

@@ -193,6 +193,21 @@ def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
         yield Finding("W143", difference, "Use a fixed time, or derive it from a setting.")
 
 
+def check_retry(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if method_of(node) != "retry" or not is_a(module.owner(node), Task):
+        return
+    blocks = (each for each in module.ancestors(node) if isinstance(each, ast.Try))
+    handlers = (each for block in blocks if _is_in_body(node, block) for each in block.handlers)
+    caught = {ast.unparse(each.type).rpartition(".")[2] if each.type else "Exception" for each in handlers}
+    if module.value(keywords_of(node).get("throw")) is False or ("Exception" in caught and "Retry" not in caught):
+        difference = "If the function goes on after this retry, its result or error is ignored. Celery uses both."
+        yield Finding("W143", difference, "Let Retry end the run, unless nothing depends on that result or error.")
+
+
+def _is_in_body(node: ast.AST, block: ast.Try) -> bool:
+    return any(node in ast.walk(statement) for statement in block.body)
+
+
 def check_soft_limit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
     if node.type and "SoftTimeLimitExceeded" in ast.unparse(node.type):
         difference = "A soft time limit does not interrupt a query, so the hard limit may come first."
@@ -255,6 +270,7 @@ RULES = (
     (ast.Call, check_connection),
     (ast.Raise | ast.Expr, check_rollback),
     (ast.FunctionDef, check_override),
+    (ast.Call, check_retry),
     (ast.ExceptHandler, check_soft_limit),
     (ast.Attribute | ast.Call, check_threads),
 )

@@ -25,7 +25,7 @@ _CONTAINERS = (dict, list, tuple, set, frozenset, Collection, Iterable, Mapping,
 #: Each difference from pickle, with its remedy.
 _UNKNOWN = (
     "has no precise annotation. Tuples in it become lists, keys become strings, and most objects are refused",
-    "Look at what the callers pass, and annotate it, as in list[int], dict[str, str] or Order.",
+    "Look at what the callers pass, annotate it, as in list[int], dict[str, str] or Order, and run this check again.",
 )
 _MODEL = (
     (

@@ -106,8 +106,8 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
     differences = (
         "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
         (
-            "All steps of a flow are enqueued at once, so routers and an overridden apply_async() do not see the "
-            "result of the previous step in `args`."
+            "All steps of a flow are enqueued at once, so routers, an overridden apply_async() and task_revoked do "
+            "not see the result of the previous step in `args`."
         ),
         "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
         "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
