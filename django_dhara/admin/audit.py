@@ -56,7 +56,7 @@ def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Se
         return list(entries.order_by("-action_time", "-pk")[:most])
 
 
-def _query_timeout(alias: str) -> AbstractContextManager[None]:
+def _query_timeout(alias: str) -> AbstractContextManager[object]:
     """Apply a query timeout if the admin log is stored in PostgreSQL.
 
     The admin log may be in a different database from the tasks, and that database may not be PostgreSQL.

@@ -51,7 +51,7 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
         )
 
 
-def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[None]:
+def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[object]:
     """Return a transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
     return sql.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 

@@ -190,8 +190,10 @@ class TooSlow(Exception):
 
 
 @contextmanager
-def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
+def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[Execute]:
     """Apply a timeout of `seconds` to each statement in this block. A shorter timeout from an outer block is kept.
+
+    The block receives `on(alias)`, to run its statements with.
 
     Args:
         settings: additional PostgreSQL settings to apply within the block.
@@ -205,7 +207,7 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
             previous_values = _set_local(
                 alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTER_TIMEOUT
             )
-            yield
+            yield on(alias)
             if is_nested:  # otherwise the settings are reset when the transaction ends
                 _set_local(alias, previous_values, "%(statement_timeout)s::text")
     except OperationalError as error:

@@ -137,8 +137,8 @@ def read_tally(database: str, task: UUID, transaction: str | None = None) -> Tal
 def _count_members(database: str, task: UUID) -> Members:
     parameters = {"id": task, "large": LARGE, "max_read": MAX_READ, "max_counted": MAX_COUNTED}
     try:
-        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off"):
-            [[*values, has_open_link]] = sql.on(database)(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
+        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
+            [[*values, has_open_link]] = execute(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
     except sql.TooSlow:
         return Members(unfinished=1, has_started=True, is_partial=True)
     members = Members(*values)

@@ -117,8 +117,8 @@ class Scrape:
             log_lines.METRICS_FAILED.log_throttled((alias, part), part=part, database=alias, reason=error)
 
     def _check_migrations(self, alias: str) -> None:
-        with sql.time_limit(alias, STATEMENT_SECONDS):
-            problem = current.find_migration_problem(sql.on(alias), alias)
+        with sql.time_limit(alias, STATEMENT_SECONDS) as execute:
+            problem = current.find_migration_problem(execute, alias)
         if problem:
             self._unmigrated.add(alias)
             raise ProgrammingError(problem)
@@ -153,8 +153,7 @@ class Scrape:
 
     def _collect_schedules(self, backend: DharaBackend) -> None:
         database, backend_alias = backend.settings.database, backend.alias
-        execute = sql.on(database)
-        with sql.time_limit(database, STATEMENT_SECONDS):
+        with sql.time_limit(database, STATEMENT_SECONDS) as execute:
             counts = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
             self._values["dhara_schedules"][backend_alias, status] = getattr(counts, status)
@@ -167,14 +166,14 @@ class Scrape:
                 self._values[name][backend.alias, *labels] = value
 
     def _collect_waits(self, backend: DharaBackend) -> None:
-        with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off"):
-            counts = waiting.count_by_kind(sql.on(backend.settings.database), backend.alias, most=MAX_WAITING)
+        with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off") as execute:
+            counts = waiting.count_by_kind(execute, backend.alias, most=MAX_WAITING)
         for kind, number in counts.items():
             self._values["dhara_tasks_waiting"][backend.alias, kind.lower()] = number
 
     def _collect_tables(self, alias: str) -> None:
-        with sql.time_limit(alias, STATEMENT_SECONDS):
-            rows = sql.on(alias)(_TABLE_METRICS_SQL, {})
+        with sql.time_limit(alias, STATEMENT_SECONDS) as execute:
+            rows = execute(_TABLE_METRICS_SQL, {})
         for name, label, value in rows:
             self._values[name][(alias, label) if label else (alias,)] = float(value)
 

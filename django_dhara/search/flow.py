@@ -105,8 +105,7 @@ def read_graph(alias: str, task: UUID) -> Graph:
     Raises:
         TooSlow: reading the flow takes longer than `TIMEOUT_SECONDS`.
     """
-    execute = sql.on(alias)
-    with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
+    with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
         max_links, rows = SAMPLE, execute(_NEAREST_TASKS, {"id": task, "fan": SAMPLE, "most": MAX_READ})
         links = _read_links(execute, rows, max_links)
         # Some links were left out of the sample, but the whole flow may still be small enough to load.
@@ -141,8 +140,8 @@ def _make_edge(node: str, neighbor: str, is_owner: bool, is_part: bool) -> Edge:
 def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
     parameters = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
     try:
-        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
-            rows = sql.on(alias)(_COUNT_UNSAMPLED, parameters)
+        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
+            rows = execute(_COUNT_UNSAMPLED, parameters)
     except sql.TooSlow:
         graph.is_partial = True
         return

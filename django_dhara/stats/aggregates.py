@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple
@@ -168,7 +167,7 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with _time_limited_executor(alias) as execute:
+    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
         points, pairs, workers = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
     return History(
@@ -201,7 +200,7 @@ def series(
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
-    with _time_limited_executor(alias) as execute:
+    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),))
@@ -222,7 +221,7 @@ def totals(
 ) -> dict[str, Tally]:
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
-    with _time_limited_executor(alias) as execute:
+    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((column,),))
@@ -240,12 +239,6 @@ def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[
 #: would sort rows that fit in a small hash table, cache results that are never reused, and spend longer on JIT
 #: compilation than on the query.
 _SETTINGS = {"work_mem": "64MB", "enable_memoize": "off", "max_parallel_workers_per_gather": "0", "jit": "off"}
-
-
-@contextmanager
-def _time_limited_executor(alias: str) -> Iterator[Execute]:
-    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS):
-        yield sql.on(alias)
 
 
 class _Window(NamedTuple):

@@ -213,8 +213,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    execute = sql.on(alias)
-    with sql.time_limit(alias, LIMIT_SECONDS):
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
         rows = execute(_WAITING, {"backend": backend})
         held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
@@ -437,5 +436,5 @@ def hides_sessions(alias: str) -> bool:
 
 
 def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
-    with sql.time_limit(alias, LIMIT_SECONDS):
-        return sql.on(alias)(statement, parameters)
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        return execute(statement, parameters)

@@ -11,8 +11,8 @@ users search by key value while `redaction.is_redacting()` is true.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -40,17 +40,15 @@ MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 Status = Literal["open", "full", "throttled", "paused"]
 
 
-@contextmanager
-def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
-    """Yield a function that runs statements with a time limit.
+def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> AbstractContextManager[Execute]:
+    """Provide a function that runs statements with a time limit.
 
     JIT compilation is disabled, because it would take longer than the statements themselves.
 
     Raises:
         TooSlow: a statement takes longer than `seconds`.
     """
-    with sql.time_limit(database, seconds, jit="off"):
-        yield sql.on(database)
+    return sql.time_limit(database, seconds, jit="off")
 
 
 def redact_key_value(value: str) -> str | None:

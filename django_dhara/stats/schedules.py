@@ -228,8 +228,7 @@ def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
-    execute = sql.on(alias)
-    with sql.time_limit(alias, LIMIT_SECONDS):
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
         return ScheduleOverview(
             count_schedules(execute, backend),
             next_slots(execute, backend),
