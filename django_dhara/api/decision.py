@@ -10,7 +10,6 @@ rolled back if access is denied.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
@@ -129,8 +128,7 @@ def _queue_for_keys(task: Task) -> str | None:
 
 
 def _function_queue(function: str) -> str | None:
-    with suppress(Exception):  # if a module cannot be imported, its functions stay unknown and access is denied
-        registry.discover()
+    registry.try_discover()  # if a module cannot be imported, its functions stay unknown and access is denied
     task = registry.known(function)
     return task.queue_name if task else None
 

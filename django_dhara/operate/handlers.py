@@ -132,8 +132,7 @@ def failure_handlers(database: str, ids: Sequence[UUID]) -> FailureHandlers:
 
 def _followers_of_success() -> list[str]:
     """Return "function follower" for each follower that also runs after a success, and so does not undo anything."""
-    with suppress(Exception):  # a follower that cannot be imported counts as a handler
-        registry.discover()
+    registry.try_discover()  # a follower that cannot be imported counts as a handler
     return [
         f"{function} {follower}"
         for (function, state), followers in registry.followers.items()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -157,8 +157,7 @@ def summarize_limits(execute: Execute, backend: str) -> LimitsSummary:
 
 def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     """Return the limits that workers or this process have declared, by name."""
-    with suppress(Exception):  # still list the limits if a tasks module fails to import
-        registry.discover()
+    registry.try_discover()  # still list the limits if a tasks module fails to import
     stored_limits = rules.read_declared_limits(execute, backend)
     local_limits = {name: limit._replace(is_live=False) for name, limit in rules.limits_in_code(backend).items()}
     return stored_limits | local_limits | {name: limit for name, limit in stored_limits.items() if limit.is_live}

@@ -117,8 +117,7 @@ def queues(backend: str) -> set[str]:
 
 def importable() -> list[DjangoTask]:
     """Return all tasks, except those whose module cannot be imported. `import_error()` tells if any are missing."""
-    with suppress(Exception):
-        discover()
+    try_discover()
     return [*map(_get_module_level_task, list(_tasks.values()))]
 
 
@@ -173,6 +172,12 @@ def discover() -> None:
 def _load() -> None:
     for loader in loaders:
         loader()
+
+
+def try_discover() -> None:
+    """Like `discover()`, but ignore a module that cannot be imported."""
+    with suppress(Exception):
+        discover()
 
 
 def discover_all() -> None:

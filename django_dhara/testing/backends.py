@@ -11,7 +11,7 @@ do `limits.set()` and `schedules.set()`, so they need the real backend.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -160,8 +160,7 @@ class MemoryBackend(QueueBackend):
 
     def follow(self, ended: Entry) -> None:
         """Enqueue the functions that subscribe to this task's outcome with `@on(task, ...)`."""
-        with suppress(Exception):  # the real backend also ignores import errors here
-            registry.discover()
+        registry.try_discover()  # the real backend also ignores import errors here
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             task = on_shard(follower, ended.backend)
             if isinstance(backend := task.get_backend(), MemoryBackend):
