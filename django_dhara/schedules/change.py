@@ -6,7 +6,6 @@ task.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import datetime
 from uuid import UUID
 
@@ -83,8 +82,7 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     if stored_schedule is None:
         return None
     now, schedule = stored_schedule
-    with suppress(Exception):  # import the function for its options; a web process may not have loaded it yet
-        registry.resolve(schedule.function)
+    registry.try_resolve(schedule.function)  # import it for its options; a web process may not have loaded it yet
     slot = TaskSlot(schedule.name, to_utc(now), schedule.last_slot)
     try:
         row = build_slot_row(schedule, slot, options)

@@ -162,11 +162,7 @@ def diagnose_late_schedule(late: ScheduleProblem, served: Collection[str]) -> Ca
         return "no_worker"
     if late.has_failed:
         return "failed"
-    try:
-        registry.resolve(late.function)
-    except Exception:  # noqa: BLE001 - an import can raise anything
-        return "no_function"
-    return "workers"
+    return "no_function" if registry.try_resolve(late.function) is None else "workers"
 
 
 class TopicActivity(NamedTuple):

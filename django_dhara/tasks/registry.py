@@ -205,6 +205,13 @@ def resolve(path: str) -> DjangoTask:
     return task
 
 
+def try_resolve(path: str) -> Any:
+    """Return the task function with this dotted path, or None if this process cannot import it."""
+    with suppress(Exception):  # importing a project module can raise anything
+        return resolve(path)
+    return None
+
+
 def is_reachable(path: str) -> bool:
     """Whether another process can import this path. False for lambdas and for functions in `__main__`."""
     module_name, _, _ = path.rpartition(".")

@@ -86,14 +86,7 @@ def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
 
 
 def _missing_functions(functions: Iterable[str]) -> set[str]:
-    return {path for path in functions if resolve_task(path) is None}
-
-
-def resolve_task(path: str) -> Any:
-    """Return the task function with this dotted path, or None if this process cannot import it."""
-    with suppress(Exception):  # importing a project module can raise anything
-        return registry.resolve(path)
-    return None
+    return {path for path in functions if registry.try_resolve(path) is None}
 
 
 def needs_attention_filter(alias: str) -> Q:

@@ -199,16 +199,16 @@ class ScheduleForm(TaskOptionsForm):
 
     def _function_choices(self) -> list[str]:
         """Return the functions to choose from. An existing schedule keeps its backend, and may keep its function."""
-        current = self.row and schedule_data.resolve_task(self.row.function)
+        current = self.row and registry.try_resolve(self.row.function)
         offered = schedule_data.schedulable_functions(self.row.backend if self.row else "")
-        offered = [name for name in offered if self._may_start(schedule_data.resolve_task(name))]
+        offered = [name for name in offered if self._may_start(registry.try_resolve(name))]
         return sorted({*offered, current.module_path} if current else offered)
 
     @cached_property
     def task(self) -> Any:
         """The chosen function, or None."""
         name = self["function"].value()
-        task = schedule_data.resolve_task(name) if name in self._function_choices() else None
+        task = registry.try_resolve(name) if name in self._function_choices() else None
         return task and on_shard(task, self.row.backend if self.row else self.data.get("shard", ""))
 
     @cached_property
@@ -277,11 +277,7 @@ class ScheduleForm(TaskOptionsForm):
         if self.task is None:
             return
         call = self._build_call(self._build_task() or self.task)
-        if (
-            call
-            and not self._may_start(schedule_data.resolve_task(self.task.module_path))
-            and self._changes_arguments()
-        ):
+        if call and not self._may_start(registry.try_resolve(self.task.module_path)) and self._changes_arguments():
             self.add_error("function", _("You may not run this function, so you cannot change its arguments."))
         if call and self.when and not self.errors:
             with self._report_errors_on(None):
@@ -387,7 +383,7 @@ def _time_zone_names() -> list[str]:
 
 
 def _initial_data(row: Any) -> dict[str, Any]:
-    task = schedule_data.resolve_task(row.function)
+    task = registry.try_resolve(row.function)
     return {
         "name": row.name,
         "function": task.module_path if task else row.function,
