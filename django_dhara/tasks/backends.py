@@ -20,15 +20,16 @@ if TYPE_CHECKING:
 
 def database_aliases() -> list[str]:
     """Return the database aliases that the DharaBackends in TASKS use, in order and without duplicates."""
-    aliases = dict.fromkeys(alias for alias in _configured_databases() if alias in connections)
+    aliases = dict.fromkeys(alias for _, alias in configured_databases() if alias in connections)
     return list(aliases) or [DEFAULT_DB_ALIAS]
 
 
-def _configured_databases() -> Iterator[str]:
+def configured_databases() -> Iterator[tuple[str, str]]:
+    """Yield the alias of each DharaBackend in TASKS with the alias of its database, without creating the backend."""
     for alias, parameters in getattr(settings, "TASKS", {}).items():
         try:
             if issubclass(import_string(parameters["BACKEND"]), backend_class()):
-                yield conf.read_options(alias, parameters.get("OPTIONS", {})).database
+                yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
             # Skip a misconfigured backend, so that the others stay usable. The system checks report it.
             continue

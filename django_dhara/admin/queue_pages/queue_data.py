@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
 from django.db.models import F
-from django.utils.module_loading import import_string
 
-from django_dhara import conf, stats
+from django_dhara import stats
 from django_dhara.admin import audit, databases
-from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
@@ -25,6 +23,7 @@ from django_dhara.stats import RANGES, Point, QueueBacklog, Tally, WorkerInfo
 from django_dhara.stats.aggregates import sum_tallies
 from django_dhara.stats.overview_data import load_section
 from django_dhara.stats.rules import BEHIND_SECONDS
+from django_dhara.tasks.backends import configured_databases
 
 T = TypeVar("T")
 
@@ -145,14 +144,11 @@ def database_for_backend(backend: str) -> str | None:
 
 
 def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
-    for alias, parameters in getattr(settings, "TASKS", {}).items():
-        try:
-            if issubclass(import_string(parameters["BACKEND"]), DharaBackend):
-                queues = parameters.get("QUEUES", ["default"])
-                names = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
-                yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database, names
-        except (ImportError, ImproperlyConfigured, KeyError, TypeError):
-            continue  # skip a misconfigured backend; a system check reports the error
+    for alias, database in configured_databases():
+        queues: Any = settings.TASKS[alias].get("QUEUES", ["default"])
+        with suppress(TypeError):  # skip a misconfigured backend; a system check reports the error
+            names = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
+            yield alias, database, names
 
 
 def load_queues(database: str) -> QueueData:
