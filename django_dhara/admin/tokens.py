@@ -18,6 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.debug import sensitive_variables
 
 from django_dhara.access import tokens
+from django_dhara.access.gate import disable_caching
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
 from django_dhara.models import Token
@@ -200,9 +201,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
     def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
         context = {"title": title, "trail": self.breadcrumbs(), "back": self.changelist_url, **extra_context}
-        response = self.render_page(request, f"admin/dhara/token/{template}.html", context)
-        response["Cache-Control"] = "no-store"
-        return response
+        return disable_caching(self.render_page(request, f"admin/dhara/token/{template}.html", context))
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:

@@ -11,6 +11,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 
+from django_dhara.access.gate import disable_caching
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_page import fields, live, task_data
 from django_dhara.admin.text import missing_task_message
@@ -63,8 +64,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         response = HttpResponse(text, content_type="text/plain; charset=utf-8")
         response["Content-Disposition"] = f'attachment; filename="{document}-{task_id}.json"'
         response["X-Content-Type-Options"] = "nosniff"
-        response["Cache-Control"] = "no-store"
-        return response
+        return disable_caching(response)
 
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """Render only the status section of a task's page. The page polls this view until the task has finished."""
@@ -118,5 +118,4 @@ class TaskPageAdmin(ReadOnlyAdmin):
     def _render_fragment(self, request: HttpRequest, name: str, task: Any, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name
         response = TemplateResponse(request, f"admin/dhara/task/{name}.html", {"original": task, **context})
-        response["Cache-Control"] = "no-store"
-        return response
+        return disable_caching(response)
