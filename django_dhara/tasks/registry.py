@@ -117,8 +117,7 @@ def queues(backend: str) -> set[str]:
 
 def importable() -> list[DjangoTask]:
     """Return all tasks, except those whose module cannot be imported. `import_error()` tells if any are missing."""
-    with suppress(Exception):
-        discover()
+    try_discover()
     return [*map(_get_module_level_task, list(_tasks.values()))]
 
 
@@ -175,6 +174,12 @@ def _load() -> None:
         loader()
 
 
+def try_discover() -> None:
+    """Like `discover()`, but ignore a module that cannot be imported."""
+    with suppress(Exception):
+        discover()
+
+
 def discover_all() -> None:
     """Like `discover()`, but also raise if an earlier call failed to import a module.
 
@@ -198,6 +203,13 @@ def resolve(path: str) -> DjangoTask:
         discover()
         task = known(path) or _imported(path)
     return task
+
+
+def try_resolve(path: str) -> Any:
+    """Return the task function with this dotted path, or None if this process cannot import it."""
+    with suppress(Exception):  # importing a project module can raise anything
+        return resolve(path)
+    return None
 
 
 def is_reachable(path: str) -> bool:
