@@ -146,7 +146,10 @@ class PlainExecutor(Executor):
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._wakeups.put(True)  # wake a thread, but leave the run in the queue so `take_back()` can remove it
+        self._wake_one()  # wake a thread, but leave the run in the queue so `take_back()` can remove it
+
+    def _wake_one(self) -> None:
+        self._wakeups.put(True)
 
     def close(self) -> None:
         """Stop idle threads immediately, and busy threads after their current run."""
@@ -189,10 +192,6 @@ class ThreadExecutor(PlainExecutor):
         self._started_count = 0
         for _ in range(size):
             self._start_thread()
-
-    def submit(self, run: Run) -> None:
-        self._waiting.append(run)
-        self._wake_one()
 
     def replace(self, run: Run) -> bool:
         """Start a replacement thread, because a thread that is stuck in a function cannot be stopped."""

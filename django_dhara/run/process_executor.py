@@ -139,10 +139,6 @@ class ProcessExecutor(PlainExecutor):
     def children(self) -> list[int]:
         return [child.pid for child in list(self._children)]
 
-    def submit(self, run: Run) -> None:
-        self._waiting.append(run)
-        self._wake_one()
-
     def take_back(self) -> list[Run]:
         return [run for child in list(self._children) for run in child.take_back()] + super().take_back()
 
