@@ -10,6 +10,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from itertools import islice
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -84,12 +85,8 @@ def _strip_outer_frames(frames: Frames) -> Frames:
 
 def _collect_frames(frame: FrameType) -> Frames:
     """Return the frames of a stack, outermost first."""
-    frames: Frames = []
-    current_frame: FrameType | None = frame
-    while current_frame is not None and len(frames) < MAX_FRAMES:
-        frames.append((current_frame, current_frame.f_lineno or current_frame.f_code.co_firstlineno))
-        current_frame = current_frame.f_back
-    return frames[::-1]
+    innermost = islice(traceback.walk_stack(frame), MAX_FRAMES)
+    return [(each, line or each.f_code.co_firstlineno) for each, line in innermost][::-1]
 
 
 def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
