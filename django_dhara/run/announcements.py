@@ -12,7 +12,6 @@ from dis import opname
 from functools import partial
 from types import FrameType
 from typing import Any, ClassVar
-from uuid import UUID
 from weakref import WeakSet
 
 from django.dispatch import Signal
@@ -111,11 +110,9 @@ def settled_run_signals(run: Run, outcome: Outcome, state: State, raised: HeldEx
 
 def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
     if state is State.COMPLETED:  # by far the most common case
-        return (
-            [lambda: _send_finished_signals(run, outcome, state, source)]
-            if has_active_receivers(task_finished, logging.INFO)
-            else []
-        )
+        if not has_active_receivers(task_finished, logging.INFO):
+            return []
+        return [lambda: _send_finished_signals(run, outcome, state, source)]
     calls: list[Call] = []
     match outcome:
         # Do not send a failure signal if the task was canceled.
@@ -238,9 +235,7 @@ def _send_rescued_signals(backend: type, database: str, task: RescuedTask) -> No
         signal for signal, level in _FINAL_STATE_SIGNALS.get(task.state, ()) if has_active_receivers(signal, level)
     ]
     if active_signals:
-        for _, task_result in read_results(Task.objects.using(database).filter(id=task.id), imports=False):
-            for signal in active_signals:
-                send_signal(signal, backend, task_result=task_result)
+        _send_for_stored_tasks(backend, database, active_signals, id=task.id)
 
 
 #: The signals to send when a task ends outside of a run, and the level at which each is logged.
@@ -255,15 +250,13 @@ def scheduled_task_signals(backend: type, database: str, started: Sequence[Start
     active_signals = [
         signal for signal in (task_enqueued, signals.task_committed) if has_active_receivers(signal, logging.DEBUG)
     ]
-    return (
-        [partial(_send_enqueued_signals, backend, database, active_signals, [task.id for task in started])]
-        if active_signals
-        else []
-    )
+    if not active_signals:
+        return []
+    return [partial(_send_for_stored_tasks, backend, database, active_signals, id__in=[task.id for task in started])]
 
 
-def _send_enqueued_signals(backend: type, database: str, active_signals: list[Signal], ids: list[UUID]) -> None:
-    for _, task_result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
+def _send_for_stored_tasks(backend: type, database: str, active_signals: list[Signal], **lookups: Any) -> None:
+    for _, task_result in read_results(Task.objects.using(database).filter(**lookups), imports=False):
         for signal in active_signals:
             send_signal(signal, backend, task_result=task_result)
 
