@@ -73,11 +73,9 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
         # Skip followers that use a non-Dhara backend. A system check reports them.
         if (options := _backend_options(follower))
     )
-    return (
-        (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
-        if subscriptions
-        else (statement, {})
-    )
+    if not subscriptions:
+        return statement, {}
+    return _add_followers_cte(statement, ended), _follower_parameters(subscriptions)
 
 
 def _backend_options(follower: Task) -> Options | None:

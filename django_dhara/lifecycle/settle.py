@@ -54,19 +54,16 @@ class Ending(NamedTuple):
 
         Without this fallback, the task would run again even though its work is done.
         """
-        outcome: Outcome
         match self.outcome:
             case Completed(result="null", warning=None):
-                outcome = self.outcome
+                return self
             case Completed():
-                outcome = Completed("null", f"{STORED_AS_NULL}the database refused it")
+                return self._replace(outcome=Completed("null", f"{STORED_AS_NULL}the database refused it"))
             case Failed() | TimedOut() | Discarded() | Interrupted():
-                outcome = replace(
-                    self.outcome, error=Error("builtins.Exception", "could not be stored", "", "unstorable")
-                )
+                error = Error("builtins.Exception", "could not be stored", "", "unstorable")
+                return self._replace(outcome=replace(self.outcome, error=error))
             case _:
-                outcome = self.outcome
-        return self._replace(outcome=outcome)
+                return self
 
 
 class SettleResult(NamedTuple):

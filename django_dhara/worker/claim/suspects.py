@@ -86,8 +86,6 @@ def _max_children_in_memory(default: int) -> int:
     these tasks.
     """
     free_memory, worker_memory = memory.available(), memory.resident()
-    return (
-        default
-        if free_memory is None or not worker_memory
-        else int(free_memory / (worker_memory * CHILD_MEMORY_FACTOR))
-    )
+    if free_memory is None or not worker_memory:
+        return default
+    return int(free_memory / (worker_memory * CHILD_MEMORY_FACTOR))
