@@ -79,7 +79,8 @@ _HEARTBEAT = """
     UPDATE dhara_worker SET heartbeat_at = statement_timestamp()
     WHERE id = (SELECT id FROM dhara_worker WHERE id = %(worker)s FOR NO KEY UPDATE SKIP LOCKED)
 """
-_RENEW = f"""/* dhara:renew */
+#: The lease backup process runs this too. It is passed as text, as that process does not import this package.
+RENEW = f"""/* dhara:renew */
 WITH own_run AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
@@ -98,8 +99,6 @@ FROM own_run LEFT JOIN LATERAL (
 UNION ALL
 SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
 """
-#: The renewal SQL for the lease backup process. It is passed as text, as that process does not import this package.
-RENEW = _RENEW
 
 
 def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float) -> Renewal:
@@ -114,7 +113,7 @@ def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *,
         "worker": worker,
     }
     renewed, refused, registered = set(), set(), False
-    for id_, lease, is_renewed, is_owned in execute(_RENEW, parameters):
+    for id_, lease, is_renewed, is_owned in execute(RENEW, parameters):
         if id_ is None:
             registered = is_renewed
         elif is_renewed:

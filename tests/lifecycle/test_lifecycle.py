@@ -968,7 +968,7 @@ def test_statements_use_only_statement_timestamp():
     """now() is the transaction's start; clock_timestamp() changes from row to row and can't be an index condition."""
     claim_module, rescue = _module("claim"), _module("rescue")
     statements = [claim_module._build_claim_statement("default", has_queue_list=each) for each in (True, False)]
-    statements += [_module("settle")._SETTLE, _module("running")._RENEW, _module("running")._REPORT]
+    statements += [_module("settle")._SETTLE, _module("running").RENEW, _module("running")._REPORT]
     statements += [getattr(transitions, name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
     statements += [rescue._build_rescue_statement("default"), old_tasks._lock_prunable_sql("default", State.DEAD)]
     for statement in statements:
