@@ -107,21 +107,18 @@ class Commands:
 
     def _collect_stacks(self, command: WorkerCommand) -> Any:
         """Collect the stacks of all threads or, if the argument specifies a task and a lease, the stack of that run."""
-        if command.argument is not None:
-            run = self._find_run(command.argument)
-            if run is None:
-                return stacks.ELSEWHERE
-            self._request_stacks(command, lambda callback: self._runs.show_stack(run, callback))
+        if command.argument is None:
+            request = partial(stacks.request_stack, capture=stacks.format_all_stacks)
+        elif (run := self._find_run(command.argument)) is None:
+            return stacks.ELSEWHERE
         else:
-            self._request_stacks(command, lambda callback: stacks.request_stack(callback, stacks.format_all_stacks))
-        return None
-
-    def _request_stacks(self, command: WorkerCommand, request: Callable[[stacks.AnswerCallback], None]) -> None:
+            request = partial(self._runs.show_stack, run)
         self._deadlines[command.id] = monotonic() + STACK_TIMEOUT_SECONDS
         try:
             request(partial(self._on_response, command.id))
         except RuntimeError:  # the system cannot start a thread
             self._on_response(command.id, stacks.SILENT)
+        return None
 
     def _on_response(self, id_: int, response: Any) -> None:
         self._incoming.append((id_, response))
