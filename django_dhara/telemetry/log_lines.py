@@ -286,6 +286,12 @@ OUTCOME_REFUSED = _worker_event("outcome.refused", ERROR, "Could not store the o
 OUTCOME_MINIMAL = _worker_event(
     "outcome.minimal", ERROR, "Could not store the outcome of task %(task_id)s; storing it without its details instead"
 )
+FAILED_AFTER_COMMIT = _worker_event(
+    "run.failed_after_commit",
+    WARNING,
+    "Task %(task_id)s has committed, but its run then ended with %(error_class)s. Its on_commit() callbacks may not "
+    "have finished.",
+)
 REPORT_REFUSED = _worker_event(
     "report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s"
 )

@@ -195,7 +195,8 @@ class Worker:
             while not self._is_done():
                 self._iterate()
                 if not self._is_done():  # a finished burst worker exits without sleeping first
-                    self._waker.sleep_until(self._next_due_at, self._listening.socket)
+                    can_claim = self._available() is Needs.FRESH_LEASES  # only a claim reads the notifications
+                    self._waker.sleep_until(self._next_due_at, self._listening.socket if can_claim else None)
         except BaseException:
             self.exit_code = 1
             raise
@@ -370,7 +371,8 @@ class Worker:
         self._session.hurry()
         self._runs.release()
         try:
-            self._finish_duties()
+            if self._connector.is_registered:
+                self._finish_duties()
         except (Disconnected, Busy, psycopg.Error, UnicodeError) as error:
             log_lines.LEAVE_FAILED.log(worker=self.registration.name, reason=error)
         if self._runs.endings:
@@ -383,12 +385,16 @@ class Worker:
         self._listening.close()
         self._session.close()
 
-    def _finish_duties(self) -> None:
-        if self._connector.is_registered:
-            self._session.open()
+    def _finish_duties(self, *, may_retry: bool = True) -> None:
+        self._session.open()
+        try:
             self._leases.reclaim(self._session.execute)
             for duty in self._duties:
                 duty.finish(self._session.execute)
+        except (Busy, Disconnected):
+            if not (may_retry and self._runs.endings):
+                raise
+            self._finish_duties(may_retry=False)  # the session may have broken unnoticed, for example during a freeze
 
     # -------------------------------------------------------------------------------- for services, metrics and signals
 

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 #: The worker stops claiming while this many outcomes are waiting to be written.
 MAX_ENDINGS = 3000
+#: A coroutine that has timed out gets this many seconds to react to its cancellation before it counts as abandoned.
+CANCEL_GRACE_SECONDS = 2.0
 
 
 class Phase(StrEnum):
@@ -93,8 +95,8 @@ class ClaimedRuns:
         self._exceptions: dict[Run, HeldException] = {}
         #: The outcomes that other threads have reported. Each is written only if its run is still in the given phase.
         self._inbox: deque[tuple[Run, Phase, Outcome | None, HeldException | None]] = deque()
-        #: The runs whose functions have timed out and could not be stopped. They may have left the table.
-        self._abandoned: set[Run] = set()
+        #: The timed-out runs whose functions go on, with the time from which each counts. They may have left the table.
+        self._unstopped: dict[Run, float] = {}
         self._unknown = UnknownFunctions()
         self._lease_backup = LeaseBackup(options, waker, max_held_runs(options))
         self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail)
@@ -151,7 +153,7 @@ class ClaimedRuns:
             run, expected_phase, outcome, exception = self._inbox.popleft()
             phase = self.phase_of(run)
             if expected_phase is Phase.ACTIVE:
-                self._abandoned.discard(run)
+                self._unstopped.pop(run, None)
             if exception is not None:
                 self._keep_exception(run, exception, is_needed=phase is expected_phase)
             if outcome is not None and phase in (expected_phase, Phase.LOST):
@@ -180,7 +182,7 @@ class ClaimedRuns:
     def _hand_back(self, runs: Iterable[Run]) -> None:
         for run in runs:
             if run.abandoned:  # a coroutine that timed out during its import has an outcome already
-                self._abandoned.discard(run)
+                self._unstopped.pop(run, None)
             else:
                 self._end(run, HandedBack())
 
@@ -240,8 +242,9 @@ class ClaimedRuns:
         run.stop_reasons |= {Stop.TIMED_OUT}
         executor = self.dispatcher.executor_of(run)
         build_outcome = partial(self._build_timeout_outcome, run, executor.get_traceback(run))
-        if not executor.replace(run):
-            self._abandoned.add(run)
+        is_stopped = executor.replace(run)
+        if not is_stopped:
+            self._unstopped[run] = monotonic() + (CANCEL_GRACE_SECONDS if run.is_async else 0.0)
         self._move(run, Phase.DONE if run.lost else Phase.OVERDUE)
         if run.lost:
             interrupts.supersede_if_retried(run, None)
@@ -259,7 +262,10 @@ class ClaimedRuns:
     # -------------------------------------------------------------------------------------------- outages and shutdowns
 
     def suspend(self) -> None:
-        """active -> suspended, for the runs that have not started when an outage begins. All leases are at risk."""
+        """active -> suspended, for the runs that have not started when an outage begins.
+
+        All leases are then at risk, which functions see as `context.lease_at_risk`.
+        """
         for run in self.dispatcher.take_back():
             if self.phase_of(run) is Phase.ACTIVE:
                 self._move(run, Phase.SUSPENDED)
@@ -280,6 +286,7 @@ class ClaimedRuns:
 
     def release(self) -> None:
         """End all runs. Running functions are interrupted, and any outcome they return later is ignored."""
+        self.collect_ended_runs()
         self.drain()
         for run in self._in_phase(*WITH_SLOT):
             executor = self.dispatcher.executor_of(run)
@@ -309,7 +316,8 @@ class ClaimedRuns:
     @property
     def abandoned(self) -> int:
         """The number of timed-out functions that are still running. Each occupies a thread until it returns."""
-        return len(self._abandoned)
+        now = monotonic()
+        return sum(since <= now for since in self._unstopped.copy().values())
 
     @property
     def has_ended_runs(self) -> bool:
@@ -333,7 +341,7 @@ class ClaimedRuns:
             running=sum(run.started is not None for run in active_runs),
             waiting=sum(run.started is None for run in active_runs),
             ended=len(self.endings),
-            abandoned=len(self._abandoned),
+            abandoned=self.abandoned,
             receivers=self.dispatcher.signal_thread.waiting,
         )
 

@@ -251,25 +251,30 @@ class Settler:
         if isinstance(result, Exception):
             self._on_unstorable(run, result)
         elif result.state is not None:
-            ending = self._runs.forget(run)
-            self._settled += 1
-            self._listener.settled(run.claim, result.state)
-            if result.state is State.PENDING and isinstance(ending.outcome, HandedBack):
-                self._listener.handed_back(run.claim)
-            elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
-                self._listener.suspended(run.claim, ending.outcome.delay)
-            for event in stats.events_for_run(run, ending, result.state, run.alias):
-                self._failed += event.what == "failed"
-                self._recorder.add(event)
-            if self._logs_runs:
-                log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, result.state))
-            self._runs.run_on_signal_thread(
-                *announcements.settled_run_signals(run, ending.outcome, result.state, self._runs.pop_exception(run))
-            )
+            self._on_settled(run, result.state)
         elif result.refused:
             self._runs.forget(run)
             self.on_lost(run)
         # Otherwise, another transaction has the row locked, and the write is retried later.
+
+    def _on_settled(self, run: Run, state: State) -> None:
+        ending = self._runs.forget(run)
+        self._settled += 1
+        self._listener.settled(run.claim, state)
+        if state is State.PENDING and isinstance(ending.outcome, HandedBack):
+            self._listener.handed_back(run.claim)
+        elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
+            self._listener.suspended(run.claim, ending.outcome.delay)
+        elif state is State.COMPLETED and (error := getattr(ending.outcome, "error", None)):
+            log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
+        for event in stats.events_for_run(run, ending, state, run.alias):
+            self._failed += event.what == "failed"
+            self._recorder.add(event)
+        if self._logs_runs:
+            log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, state))
+        self._runs.run_on_signal_thread(
+            *announcements.settled_run_signals(run, ending.outcome, state, self._runs.pop_exception(run))
+        )
 
     def _on_unstorable(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""

@@ -50,6 +50,13 @@ def test_a_sync_orm_call_in_a_coroutine_fails_with_a_clear_error(crew, database)
     assert database.task(task)["error_class"] == "django.core.exceptions.SynchronousOnlyOperation"
 
 
+def test_many_coroutines_that_time_out_together_do_not_stop_the_worker(crew, database):
+    tasks = [database.add("anap", f"nap {number}", 60, timeout=1, max_attempts=1) for number in range(30)]
+    worker = crew.start("--burst", DHARA_MAX_ABANDONED="1")
+    assert worker.ends(30) == 0, worker.log
+    assert database.states(*tasks) == ["DEAD"] * 30
+
+
 def test_a_decimal_precision_does_not_reach_the_next_coroutine(crew, database):  # J11
     crew.start()
     for _ in range(3):

@@ -195,6 +195,7 @@ def test_an_atomic_task_stays_completed_if_its_child_dies_after_the_commit(crew,
     assert database.rows("SELECT text FROM app_note") == [("kept",)]
     assert worker.stop() == 0
     assert "failed on attempt" not in worker.log
+    assert worker.log.count("has committed, but its run then ended with django_dhara.errors.ChildDied") == 1
     assert database.rows("SELECT sum(completed), sum(failed + interrupted) FROM dhara_minute") == [(2, 0)]
 
 

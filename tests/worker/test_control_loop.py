@@ -1,6 +1,6 @@
 """How the control loop handles an outage and a shutdown."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -13,7 +13,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
 from django_dhara.health.memory_limits import MemoryLimit
 from django_dhara.lifecycle import QueueSelection, SettleResult
-from django_dhara.states import State
+from django_dhara.states import Completed, State
 from django_dhara.worker import Worker, loop
 from tests.support.runs import a_run
 
@@ -95,3 +95,32 @@ def test_a_service_that_has_failed_is_tried_again_after_a_pause(worker, monkeypa
     monkeypatch.setattr(loop, "monotonic", lambda: 6.0)
     duty.tick()
     assert (service.tick.call_count, duty.due_at()) == (2, 1.0)
+
+
+@pytest.mark.parametrize(("failures", "has_outcomes", "tries"), [(1, True, 2), (2, True, 2), (1, False, 1)])
+def test_the_last_outcomes_get_a_second_try_on_a_new_session(worker, failures, has_outcomes, tries):
+    finish = Mock(side_effect=[Disconnected()] * failures + [None])
+    worker._session, worker._leases, worker._runs = Mock(), Mock(), Mock(endings=["an outcome"] * has_outcomes)
+    worker._duties = [loop.Duty(loop.Needs.DATABASE, Mock(), finish=finish)]
+    with pytest.raises(Disconnected) if failures == tries else nullcontext():
+        worker._finish_duties()
+    assert finish.call_count == worker._session.open.call_count == tries
+
+
+def test_a_function_that_has_just_returned_is_not_interrupted(worker, monkeypatch):
+    monkeypatch.setattr(worker._runs.dispatcher, "start", Mock())
+    worker._runs.take([a_run().claim], inf)
+    [run] = worker._runs.runs
+    run.started, run.outcome = 1.0, Completed("7")
+    worker._runs._on_ended(run)
+    worker._runs.release()
+    assert worker._runs.endings[run].outcome == Completed("7")
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_notifications_wake_the_loop_only_if_it_can_read_them(worker, is_late):
+    worker._session, worker._leases, worker._listening = Mock(), Mock(is_late=is_late), Mock(socket=7)
+    worker._iterate, worker._shut_down, worker._waker.sleep_until = Mock(), Mock(), Mock()
+    worker._is_done = Mock(side_effect=[False, False, True])
+    worker._serve()
+    assert worker._waker.sleep_until.call_args.args[1] == (None if is_late else 7)
