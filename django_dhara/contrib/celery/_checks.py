@@ -96,8 +96,13 @@ def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
         )
         hint = "Lower soft_time_limit. Otherwise, both limits take effect when time_limit is reached."
         yield Warning(message, hint=hint, id="dhara.W131")
-    if hard_limit and not soft_limit and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
-        message = f"Unlike in Celery 5.7, on_failure() is not called if {task.name} exceeds its time_limit."
+    hooks = [
+        f"{name}()"
+        for name in ("on_failure", "after_return")
+        if getattr(getattr(task, name), "__func__", None) is not getattr(Task, name)
+    ]
+    if hard_limit and not soft_limit and hooks:
+        message = f"Unlike in Celery 5.7, {task.name} does not call {' or '.join(hooks)} if it exceeds its time_limit."
         hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
         yield Warning(message, hint=hint, id="dhara.W132")
 

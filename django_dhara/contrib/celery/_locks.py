@@ -118,15 +118,17 @@ class _LockGuardMixin:
 
     def apply_async(self, args: Any = None, kwargs: Any = None, *extra_args: Any, **options: Any) -> Any:
         with_lock: Any = super()
+        without_lock: Any = super(self._library, self)
+        position = _sending.get_position(cast("Task", self), options)
+        if position.retry_of:  # it continues under the lock of its first run
+            return without_lock.apply_async(args, kwargs, *extra_args, **options)
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        inputs = _sending.get_position(cast("Task", self), options).inputs
-        if inputs and self._key_depends_on_inputs(args or (), kwargs or {}):
+        if position.inputs and self._key_depends_on_inputs(args or (), kwargs or {}):
             warn(
                 f"{self.name} runs without its lock, because the lock key depends on the result of an earlier step. "
                 "Use .si(), or replace the lock with dhara={'limits': Limit(1, per=...)}."
             )
-            without_lock: Any = super(self._library, self)
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         lock = self._lock_class(self, args or (), kwargs or {})
         lock.free_if_abandoned()

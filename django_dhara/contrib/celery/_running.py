@@ -7,6 +7,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from socket import gethostname
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -192,11 +193,19 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
     position = replace(_successor_position(request), retry_of=_status.describe_retry(cause))
-    forced = {"retries": request.retries + 1, "dhara_place": position}
     with _lookup.get_backend().atomic():
         for call, seconds in calls:
-            result = _links.send(task, call.args, call.kwargs, options | call.options | forced | {"countdown": seconds})
+            own_options = call.options | {"retries": request.retries + 1, "countdown": seconds}
+            send = partial(_send_retry, task, call, options | own_options)
+            result = _sending.enqueue_step(task.name, position, send, needs_row=True)
     return _replacement_marker(result)
+
+
+def _send_retry(task: Task, call: Signature, options: dict[str, Any]) -> Any:
+    """Pass the call through `apply_async`, since an override may add what a hook has taken out of the arguments."""
+    if task.app.conf.task_always_eager:
+        return _links.send(task, call.args, call.kwargs, options)
+    return task.apply_async(call.args, call.kwargs, **_options.without_none(options))
 
 
 def _retry_delay_seconds(retry: Retry) -> float:

@@ -135,7 +135,7 @@ def brief(a: AsyncResult | None, b: "typing.Optional[AsyncResult]", c: list[Asyn
         transaction.set_rollback(True)  # W144
 class Base(Task):
     def on_failure(self, error, task_id):
-        self.update_state(task_id, "SAD"), self.log
+        self.update_state(task_id, "SAD"), self.log  # W143
         super().update_state(state="FAILURE")  # W141
         os.chdir("/")  # W147
 shared_task(base=Base, log=None)(lambda: 1)
@@ -180,6 +180,13 @@ def poll(id):
     result.get()
     add.delay()
     raise ValueError
+@transaction.atomic
+def refund(id):
+    AsyncResult(id).revoke()
+    raise OSError  # W144
+class Reporting(Task):
+    def on_failure(self, exc, *rest):
+        self.update_state(state="ERROR")  # W143
 def rolled_back():
     with transaction.atomic():
         yield

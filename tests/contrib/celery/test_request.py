@@ -2,8 +2,10 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from functools import partial
 
 import pytest
+from django.db import transaction
 
 from django_dhara import Unique
 from django_dhara.contrib.celery import Task, _state, chord, signals
@@ -168,3 +170,25 @@ def test_only_a_running_task_is_terminated(app, revoked):
     stopped = running.delay()
     run_all()
     assert revoked == [(waiting.id, False), (stopped.id, True)]
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+def test_a_retry_keeps_the_tenant_that_apply_async_adds_and_a_hook_takes_out(app, transactional_db, echo, is_deferred):
+    current, seen = {"tenant": "acme"}, []
+
+    class WithTenant(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            send = partial(super().apply_async, args, {**(kwargs or {}), **current}, **options)
+            return transaction.on_commit(send) if is_deferred else send()
+
+        def before_start(self, task_id, args, kwargs):
+            current["tenant"] = kwargs.pop("tenant", "public")
+
+    @app.task(base=WithTenant, bind=True)
+    def work(self, **kwargs):
+        seen.append((current["tenant"], self.request.retries, self.request.id))
+        return "done" if self.request.retries else self.retry(countdown=0)
+
+    result = (work.s() | echo.s()).delay()
+    run_all()
+    assert (result.get(), seen) == ("done", [("acme", 0, result.parent.id), ("acme", 1, result.parent.id)])

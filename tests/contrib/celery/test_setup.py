@@ -107,6 +107,7 @@ def test_an_invalid_beat_entry_does_not_disable_the_others(app, add):
         (lambda app: app.conf.update(task_default_rate_limit="9/m"), "W130", "echo (9/m)"),
         (lambda app: app.task(soft_time_limit=2, time_limit=1)(lambda: 1), "W131", "Lower soft_time_limit"),
         (lambda app: app.task(time_limit=1, on_failure=print)(lambda: 1), "W132", "link_error"),
+        (lambda app: app.task(time_limit=1, after_return=print)(lambda: 1), "W132", "call after_return()"),
         (lambda app: app.add_periodic_task(5, app.signature("echo"), qeue="a"), "W102", "'queue'"),
         (lambda app: app.conf.update(task_serializer="pickle"), "W103", "pass its id"),
         (lambda app: app.conf.update(always_eager=True), "W103", "task_always_eager"),

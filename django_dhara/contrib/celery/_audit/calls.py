@@ -40,6 +40,7 @@ _PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitime
 _INSPECTIONS = {"reserved": "is always empty", "stats": "includes no task counts or broker details"}
 #: Functions whose results differ between workers.
 _VARYING = ("choice", "gethostname", "getpid", "hash", "now", "randbelow", "randint", "random", "randrange", "uniform")
+_FINAL_HOOKS = ("after_return", "on_failure", "on_success")
 _USE_PROCESSES = "Start workers with --processes."
 
 
@@ -78,13 +79,19 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
     if method in _INSPECTIONS and is_a(module.owner(node), Inspect):
         remedy = "Query django_dhara.models.Task. To avoid duplicates, use dhara={'unique': Unique(...)}."
         yield Finding("W143", f"{method}() {_INSPECTIONS[method]}.", remedy)
-    if method == "update_state" and is_a(module.owner(node), Task):
+
+
+def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if method_of(node) == "update_state" and is_a(module.owner(node), Task):
         task_id = module.origin(_argument(node, 0, "task_id"))
         is_other = isinstance(task_id, ast.AST) and not ast.unparse(task_id).endswith(("request.id", "None"))
         is_of_hook = isinstance(task_id, ast.arg) and task_id.arg == "task_id" and module.class_around(node)
         if (is_other and not is_of_hook) or _text(module, _argument(node, 1, "state")) in states.READY_STATES:
             remedy = "To end the task, return a value or raise an exception. Store permanent state in a model."
             yield Finding("W141", "update_state() refuses a final state, and the id of another task.", remedy)
+        elif any(getattr(each, "name", "") in _FINAL_HOOKS for each in module.ancestors(node)):
+            difference = "A state that is reported in this hook is replaced by SUCCESS or FAILURE."
+            yield Finding("W143", difference, "Poll for those states, or store the state in a model.")
 
 
 def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
@@ -150,6 +157,9 @@ def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Findi
     if any(isinstance(each, ast.Yield) or _enqueues(module, each) for each in values) and _transactions(module, node):
         difference = "If this rolls back the transaction, a task that was enqueued in it is lost. Celery would run it."
         yield Finding("W144", difference, "Enqueue it after the transaction has ended.")
+    elif any(method_of(each) == "revoke" for each in values) and _transactions(module, node):
+        difference = "If this rolls back the transaction, a task that was revoked in it still runs."
+        yield Finding("W144", difference, "Revoke it after the transaction has ended.")
 
 
 def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
@@ -262,6 +272,7 @@ def _transactions(module: Module, node: ast.AST) -> set[ast.AST]:
 RULES = (
     (ast.Call, check_options),
     (ast.Call, check_control),
+    (ast.Call, check_update_state),
     (ast.Call | ast.BinOp, check_expiry),
     (ast.Call | ast.BinOp, check_group),
     (ast.Compare, check_state),

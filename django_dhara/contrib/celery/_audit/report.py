@@ -105,9 +105,11 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
     options = _lookup.get_backend().settings
     differences = (
         "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
+        "A rollback also undoes revoke().",
+        "A task whose process is killed, as at a hard time limit, sends task_failure but not task_postrun.",
         (
-            "All steps of a flow are enqueued at once, so routers, an overridden apply_async() and task_revoked do "
-            "not see the result of the previous step in `args`."
+            "All steps of a flow are enqueued at once, so routers, an overridden apply_async(), task_revoked and "
+            "publish receivers that write to a message do not see the result of the previous step in `args`."
         ),
         "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
         "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
