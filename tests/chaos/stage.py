@@ -212,7 +212,9 @@ class Stage:
             ],
             effects=self.server.ask("SELECT task_id::text, lease FROM chaos_effect"),
             written={op for (op,) in self.server.ask("SELECT op FROM chaos_written")},
-            minutes=self.server.ask("SELECT function, completed FROM dhara_minute"),
+            minutes=self.server.ask(  # if the server's clock jumps ahead, minutes are merged into longer periods
+                "SELECT function, completed FROM dhara_minute UNION ALL SELECT function, completed FROM dhara_quarter"
+            ),
             limits=limits,
         )
 
