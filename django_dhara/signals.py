@@ -2,7 +2,7 @@
 
 The sender is the backend's class. Receivers get the keyword arguments listed here. Signals are sent with `send_robust`:
 if a receiver raises, the exception is logged and does not affect the task. Workers send a signal after the database
-has accepted the change. They send it from a thread of its own, never from the control loop.
+has accepted the change. They send it from a separate thread, never from the control loop.
 """
 
 from __future__ import annotations

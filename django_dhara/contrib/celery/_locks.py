@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django import db
 
 from django_dhara import signals
-from django_dhara.contrib.celery import _arguments, _lookup, _sending, _state
+from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _sending, _state
 from django_dhara.contrib.celery._unmapped import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import DharaError
@@ -179,5 +179,6 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
     """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):
-        args, kwargs = _arguments.decode_from_result(task_result)
+        # The placeholder for an earlier step's result stays, so that a step without a lock frees no other call's lock.
+        args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, _metadata.get_metadata(task_result))
         task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - defined in this module

@@ -150,6 +150,8 @@ def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mappi
 
 
 def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments: Callable[[], Any]) -> Any:
+    if _is_abandoned(request):
+        raise value
     if request.replaced_by is not None:
         return enqueue_replacement(request, request.replaced_by)
     if request.next_tries or state == states.RETRY:
@@ -192,20 +194,23 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
-    position = replace(_successor_position(request), retry_of=_status.describe_retry(cause))
+    is_erased = task.native.erase  # metadata is never erased
+    position = replace(_successor_position(request), retry_of=_status.describe_retry(cause, is_private=is_erased))
     with _lookup.get_backend().atomic():
         for call, seconds in calls:
             own_options = call.options | {"retries": request.retries + 1, "countdown": seconds}
-            send = partial(_send_retry, task, call, options | own_options)
-            result = _sending.enqueue_step(task.name, position, send, needs_row=True)
+            result = _send_retry(task, call, _options.without_none(options | own_options), position)
     return _replacement_marker(result)
 
 
-def _send_retry(task: Task, call: Signature, options: dict[str, Any]) -> Any:
-    """Pass the call through `apply_async`, since an override may add what a hook has taken out of the arguments."""
-    if task.app.conf.task_always_eager:
-        return _links.send(task, call.args, call.kwargs, options)
-    return task.apply_async(call.args, call.kwargs, **_options.without_none(options))
+def _send_retry(task: Task, call: Signature, options: dict[str, Any], position: _sending.FlowPosition) -> Any:
+    """Pass a retry through `apply_async`, since an override may add what a hook has taken out of the arguments.
+
+    If the override does not enqueue it, it is enqueued directly.
+    """
+    send = partial(task.apply_async, call.args, call.kwargs, **{"task_id": position.continues, **options})
+    result = None if task.app.conf.task_always_eager else _sending.try_enqueue(task.name, position, send)
+    return result or _links.send(task, call.args, call.kwargs, options | {"dhara_place": position})
 
 
 def _retry_delay_seconds(retry: Retry) -> float:
@@ -332,7 +337,9 @@ def _add_pydantic_hint(task: Task, error: Exception) -> None:
 
 def _report_error(task: Task, request: Context, error: Exception) -> str:
     einfo = ExceptionInfo(error)
-    if isinstance(error, Retry) and not _is_abandoned(request):
+    if isinstance(error, Retry):
+        if _is_abandoned(request):
+            return states.FAILURE
         _hook(request, task.on_retry, error.exc, request.id, request.args, request.kwargs, einfo)
         signals.task_retry.send(task, request=request, reason=error, einfo=einfo)
         return states.RETRY

@@ -136,6 +136,19 @@ def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], An
     return results[-1] if results and not isinstance(returned, AsyncResult | GroupResult) else returned
 
 
+def try_enqueue(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
+    """Like `enqueue_step`. If nothing was enqueued, return None, and discard the callbacks that would do it later."""
+    connection = connections[_lookup.get_backend().settings.database]
+    earlier_callbacks = len(connection.run_on_commit)
+
+    def call() -> None:
+        apply_async()  # what an override returns does not tell whether it has enqueued the call
+
+    if (result := enqueue_step(name, position, call, needs_row=True)) is None:
+        del connection.run_on_commit[earlier_callbacks:]
+    return result
+
+
 def _get_step(task: Task) -> tuple[FlowPosition, list[AsyncResult]]:
     step = _pending_step.get()
     return step[1:] if step and step[0] == task.name else (FlowPosition(), [])
@@ -154,6 +167,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     """
     position = get_position(task, raw_options)
     options = _options.without_none(_options.without_keys(raw_options, "dhara_place"))
+    if position.retry_of and options.get("task_id") == position.continues:
+        del options["task_id"]  # the retry inherits it, and several retries may share it
     _warn_about_options(task, options, position)
     options["dhara_using"] = _options.call_options(task, args, kwargs, options)
     message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None

@@ -95,11 +95,11 @@ def build_error_note(error: BaseException) -> dict[str, Any] | None:
     return None
 
 
-def describe_retry(error: BaseException) -> list[Any]:
+def describe_retry(error: BaseException, *, is_private: bool) -> list[Any]:
     """Return the class and the `args` of the error that has caused a retry, for the metadata of its new row."""
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     with suppress(Exception):  # they may be too large, or a custom `__repr__` may raise
-        args = [] if is_redacting() else [*map(_encode_or_repr, error.args)]
+        args = [] if is_private or is_redacting() else [*map(_encode_or_repr, error.args)]
         payload.encode_value(args, "args", max_bytes=4096)
         return [path, args]
     return [path, []]

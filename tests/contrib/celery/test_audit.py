@@ -184,6 +184,10 @@ def poll(id):
 def refund(id):
     AsyncResult(id).revoke()
     raise OSError  # W144
+@transaction.atomic
+def log_out(token):
+    token.revoke()
+    raise OSError
 class Reporting(Task):
     def on_failure(self, exc, *rest):
         self.update_state(state="ERROR")  # W143

@@ -12,7 +12,7 @@ from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.contrib.celery.result import EagerResult
 from django_dhara.models import Task as Row
-from django_dhara.testing import run_all
+from django_dhara.testing import run_all, run_one
 
 pytestmark = pytest.mark.usefixtures("commits")
 
@@ -169,6 +169,15 @@ def test_a_step_whose_key_depends_on_an_earlier_result_takes_no_lock(locking, lo
     assert list(locks) == ["known"]
     run_all()
     assert [each.get() for each in results] == [[1], [2]]
+
+
+def test_a_canceled_step_without_a_lock_leaves_the_lock_of_an_equal_call(locking, locks, echo):
+    locking.apply_async([7], countdown=500)
+    with pytest.warns(UserWarning, match="runs without its lock"):
+        step = chain(echo.si(7), locking.s()).delay()
+    run_one()
+    step.revoke()
+    assert (step.state, list(locks)) == ("REVOKED", ["[7]"])
 
 
 def test_a_singleton_lock_without_expiry_gets_a_temporary_one_until_the_commit(single, locks):

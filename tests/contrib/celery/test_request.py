@@ -192,3 +192,34 @@ def test_a_retry_keeps_the_tenant_that_apply_async_adds_and_a_hook_takes_out(app
     result = (work.s() | echo.s()).delay()
     run_all()
     assert (result.get(), seen) == ("done", [("acme", 0, result.parent.id), ("acme", 1, result.parent.id)])
+
+
+@pytest.mark.parametrize("way", ["sets an id", "drops it", "puts it off twice", "returns another result"])
+def test_a_retry_runs_once_under_its_id_whatever_apply_async_does(app, transactional_db, way):
+    seen = []
+
+    class Overriding(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            send = partial(super().apply_async, args, kwargs, **{"task_id": f"id{len(seen)}", **options})
+            if not seen or way == "sets an id":
+                return send()
+            if way == "puts it off twice":
+                transaction.on_commit(lambda: None)
+                transaction.on_commit(send)
+            return self.AsyncResult(send().id) if way == "returns another result" else None
+
+    @app.task(base=Overriding, bind=True)
+    def work(self, page):
+        seen.append(self.request.id)
+        return page if page == 2 else self.retry([2], countdown=0)
+
+    result = work.delay(1)
+    run_all()
+    assert (result.get(), seen) == (2, ["id0", "id0"])
+
+
+def test_the_retry_of_a_task_that_is_erased_keeps_no_arguments_of_its_cause(app, db):
+    work = app.task(bind=True, dhara={"erase": True})(lambda self, page: self.retry([2], exc=OSError("secret")))
+    result = work.delay(1)
+    run_one()
+    assert (result.state, repr(result.info)) == ("RETRY", "OSError()")

@@ -299,11 +299,11 @@ def test_a_function_that_outlives_its_time_limit_does_not_succeed_or_retry(app, 
     @app.task(bind=True)
     def overdue(self):
         _notes.get_run(self.request.dhara).stop_reasons |= {Stop.TIMED_OUT}
-        return self.retry(max_retries=1) if retries else "late"
+        return self.retry(queue="default", countdown=0) if retries else "late"
 
     overdue.delay()
     run_one()
-    assert seen == [("task_postrun", "FAILURE")]
+    assert (seen, run_all()) == ([("task_postrun", "FAILURE")], [])
 
 
 def test_the_id_that_receivers_have_seen_is_the_key_of_the_row(heard, echo):

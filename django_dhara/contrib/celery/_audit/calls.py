@@ -157,7 +157,7 @@ def check_rollback(module: Module, node: ast.Raise | ast.Expr) -> Iterator[Findi
     if any(isinstance(each, ast.Yield) or _enqueues(module, each) for each in values) and _transactions(module, node):
         difference = "If this rolls back the transaction, a task that was enqueued in it is lost. Celery would run it."
         yield Finding("W144", difference, "Enqueue it after the transaction has ended.")
-    elif any(method_of(each) == "revoke" for each in values) and _transactions(module, node):
+    elif any(_revokes(module, each) for each in values) and _transactions(module, node):
         difference = "If this rolls back the transaction, a task that was revoked in it still runs."
         yield Finding("W144", difference, "Revoke it after the transaction has ended.")
 
@@ -247,6 +247,10 @@ def _text(module: Module, node: ast.AST | None) -> str:
 def _enqueues(module: Module, node: Any) -> bool:
     is_sent = method_of(node) in SENDERS or is_a(module.value(getattr(node, "func", None)), canvas.Signature)
     return is_sent and is_a(module.value(node), AsyncResult | ResultSet)
+
+
+def _revokes(module: Module, node: Any) -> bool:
+    return method_of(node) == "revoke" and bool(layer_classes(module.owner(node)))
 
 
 def _transactions(module: Module, node: ast.AST) -> set[ast.AST]:
