@@ -111,6 +111,7 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
             "All steps of a flow are enqueued at once, so routers, an overridden apply_async(), task_revoked and "
             "publish receivers that write to a message do not see the result of the previous step in `args`."
         ),
+        "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
         "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
         "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
         f"A run that has no time limit in Celery is stopped after {options.timeout_seconds:g} s (TIMEOUT_SECONDS).",
@@ -125,6 +126,7 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
         "Each worker replaces beat and needs its settings and environment, unless started with --no-schedule.",
         "Workers add no handler to the root logger. Add one in LOGGING to see your tasks' INFO lines.",
         "The queue 'celery' is called 'default'. Code that reads the broker's own keys finds nothing.",
+        'Rarer cases are listed in the manual, under "Smaller differences" in "From Celery".',
     )
     packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
     return Info(
