@@ -1,34 +1,35 @@
-"""System checks for the schedules, limits and subscribers declared in code. They do not access the database."""
+"""System checks for the schedules, limits and subscribers declared in code. They do not access the database.
+
+Every management command runs these checks, so they import the modules of a feature only if the project uses it.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from inspect import Parameter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning
 
-from django_dhara import conf
+from django_dhara import commands, conf, events, lifecycle, limits, schedules
 from django_dhara.backend import QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
-from django_dhara.commands import definition as commands
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
-from django_dhara.events import topics
-from django_dhara.lifecycle.followers import ignored_options
-from django_dhara.limits.rules import Rule, make_rule
-from django_dhara.schedules.define import declared_definition
-from django_dhara.schedules.options import Recurrence
-from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import dhara_backends
 from django_dhara.tasks.parameters import parameters_of
 from django_dhara.tasks.shards import can_store, expand
+
+if TYPE_CHECKING:
+    from django_dhara.limits.rules import Rule
+    from django_dhara.schedules.options import Recurrence
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 #: If a schedule's start or end is this close to the current time, it was probably computed with `now()` at import time.
@@ -60,13 +61,14 @@ def check_declared() -> Iterator[CheckMessage]:
     yield from _check_followers()
     yield from _check_follower_options()
     yield from _check_loops()
-    for topic in topics.names():
-        yield from _check_subscriber_arguments(topic, topics.subscribers(topic))
+    for topic in events.topics.names() if "django_dhara.events.topics" in sys.modules else ():
+        yield from _check_subscriber_arguments(topic, events.topics.subscribers(topic))
 
 
 def _check_commands() -> Iterator[tuple[str, CheckMessage]]:
     """Yield the task's name and an error for each `command()` that cannot run."""
-    for name, declaration in sorted(commands.declared.items()):
+    declared = commands.definition.declared if "django_dhara.commands.definition" in sys.modules else {}
+    for name, declaration in sorted(declared.items()):
         try:
             declaration.check((), {}, is_complete=not declaration.takes_arguments)
         except Exception as error:  # noqa: BLE001 - importing a command can raise any exception
@@ -96,14 +98,14 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
         )
     for recurrence in task.schedule:
         yield from _check_schedule_is_storable(task, recurrence)
-        yield from _check_times(declared_name(task.module_path, recurrence), recurrence)
+        yield from _check_times(schedules.renames.declared_name(task.module_path, recurrence), recurrence)
 
 
 def _check_schedule_is_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
     """Check that the schedule can be stored, by building its row as a worker does at startup."""
-    name = declared_name(task.module_path, recurrence)
+    name = schedules.renames.declared_name(task.module_path, recurrence)
     try:
-        declared_definition(task, recurrence)
+        schedules.define.declared_definition(task, recurrence)
     except (DharaError, InvalidTask) as error:
         yield Error(
             f"The schedule {conf.short_repr(name)} cannot be stored, so it never runs: {error}",
@@ -114,7 +116,7 @@ def _check_schedule_is_storable(task: Task, recurrence: Recurrence) -> Iterator[
 
 def _check_schedule_names() -> Iterator[CheckMessage]:
     names = Counter(
-        (task.backend, declared_name(task.module_path, recurrence))
+        (task.backend, schedules.renames.declared_name(task.module_path, recurrence))
         for task in _scheduled_tasks()
         for recurrence in task.schedule
     )
@@ -152,7 +154,7 @@ def _check_limits() -> Iterator[CheckMessage]:
     limit_uses: dict[tuple[str, str], dict[Rule, str]] = {}
     for path, task in sorted(registry.limited.items()):
         for limit in task.limits:
-            rule = make_rule(limit)._replace(per="key" if limit.per else "")
+            rule = limits.rules.make_rule(limit)._replace(per="key" if limit.per else "")
             for alias in expand(task.backend):
                 limit_uses.setdefault((alias, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
     conflicts = ((name, ", ".join(rules.values())) for (_, name), rules in limit_uses.items() if len(rules) > 1)
@@ -200,7 +202,9 @@ def _check_follower_options() -> Iterator[CheckMessage]:
     followers = {name: task for task_group in registry.followers.values() for name, task in task_group.items()}
     dhara_aliases = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
-        if expand(follower.backend)[0] in dhara_aliases and (ignored_names := ignored_options(follower)):
+        if expand(follower.backend)[0] in dhara_aliases and (
+            ignored_names := lifecycle.followers.ignored_options(follower)
+        ):
             yield Warning(
                 f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored_names)}.",
                 hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to "
