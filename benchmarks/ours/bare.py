@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
+import select
 import signal
 import sys
 import time
@@ -28,6 +30,8 @@ from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
 from django_dhara.states import Completed
 
 _BATCH = 500
+#: The largest batch that a worker gives to a child.
+_CHILDREN_BATCH = 50
 _LEASE_SECONDS = 30.0
 #: The columns that an enqueue fills, in the order of `row`.
 _COLUMNS = (
@@ -69,13 +73,46 @@ class Loop:
 def worker(slots: int) -> None:
     """Drain until SIGTERM."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    pipes = [_start_child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
     with connect() as connection:
-        loop = Loop(connection, uuid4(), _BATCH)
+        loop = Loop(connection, uuid4(), _CHILDREN_BATCH if pipes else _BATCH)
+        if pipes:
+            _supervise(loop, pipes)
         while True:
             claims = loop.claim()
             loop.settle(claims)
             if not claims:
                 time.sleep(0.01)
+
+
+def _supervise(loop: Loop, pipes: list[Any]) -> None:
+    """Give each child a batch, and settle it when the child has run all of it. The next batch is already waiting."""
+    given = {pipe: [_give_batch(loop, pipe), _give_batch(loop, pipe)] for pipe in pipes}
+    while True:
+        for pipe in select.select(pipes, [], [])[0]:
+            pipe.recv()
+            loop.settle(given[pipe].pop(0))
+            given[pipe].append(_give_batch(loop, pipe))
+
+
+def _give_batch(loop: Loop, pipe: Any) -> list[Claim]:
+    claims = loop.claim()
+    pipe.send([claim.payload for claim in claims])
+    return claims
+
+
+def _start_child() -> Any:
+    ours, theirs = multiprocessing.Pipe()
+    multiprocessing.get_context("fork").Process(target=_serve, args=[theirs], daemon=True).start()
+    return ours
+
+
+def _serve(pipe: Any) -> None:
+    from benchmarks.ours import real
+
+    while True:
+        real.change_each(json.loads(payload)["args"][0] for payload in pipe.recv())
+        pipe.send(None)
 
 
 class Producer:
@@ -133,9 +170,9 @@ def setup() -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "loop":
+    if sys.argv[1] in ("loop", "changes"):
         from benchmarks.ours import real
 
-        real.loop(*sys.argv[2:])
+        getattr(real, sys.argv[1])(*sys.argv[2:])
     else:
         harness.main(setup, Producer, worker)

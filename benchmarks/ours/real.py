@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import transaction
@@ -13,6 +14,8 @@ from django_dhara.run import isolation
 
 #: Whether a loop treats its connection after each call as a worker does. No worker can be faster than such a loop.
 _IS_ISOLATED = bool(os.environ.get("BENCH_ISOLATED"))
+if _IS_ISOLATED:
+    isolation.watch_connections()
 
 
 @task(limits=[Limit(1, per="i")] if harness.WORKLOAD == "W19 limit" else [])
@@ -51,17 +54,23 @@ def changes(function: str, count: str) -> None:
 def loop(first: str, count: str, step: str) -> None:
     """Change a share of the rows without a queue. Then wait for SIGTERM, as a worker does."""
     rows = iter(range(int(first), int(count), int(step)))
-    if _IS_ISOLATED:
-        isolation.watch_connections()
     if coroutines := int(os.environ.get("BENCH_COROUTINES", "0")):
         asyncio.run(_change_concurrently(rows, coroutines))
+    if threads := int(os.environ.get("BENCH_THREADS", "0")):
+        with ThreadPoolExecutor(threads) as pool:
+            list(pool.map(change_each, [rows] * threads))
+    change_each(rows)
+    signal.pause()
+
+
+def change_each(rows):
+    """Call the function for each row."""
     for i in rows:
         if _IS_ISOLATED:
             isolation.before_run()
         orders.change(i)
         if _IS_ISOLATED:
-            isolation.after_run("change")
-    signal.pause()
+            isolation.after_run("change", reuse=True)
 
 
 async def _change_concurrently(rows, coroutines):

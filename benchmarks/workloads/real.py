@@ -52,15 +52,19 @@ _LOOPS, _PREFORK, _CHILDREN, _THREADS = "bare, 4 loops", "celery, prefork", "4 p
 _NEW_THREADS, _NEW_CHILDREN = "CONN_MAX_AGE=0, threads", "CONN_MAX_AGE=0, processes"
 _OWN, _ATOMIC, _ASYNC, _KEYED = "own transaction", "atomic=True", "async def", "limit for each row"
 _COROUTINES, _TEN, _ISOLATED = "bare, 10 coroutines", {"BENCH_COROUTINES": "10"}, {"BENCH_ISOLATED": "1"}
+_TEN_THREADS = {"BENCH_THREADS": "10"} | _ISOLATED
 #: Rows that are compared with each other are close together, because a machine's speed drifts.
 _CASES = {
     "bare, 1 loop": _Case(LIMIT, loops=1),
     "bare, 4 isolated loops": _Case(LIMIT, loops=4, variables=_ISOLATED),
     _LOOPS: _Case(LIMIT, loops=4),
     _CHILDREN: _Case(variables=_FOUR),
+    "bare, 4 children": _Case(LIMIT, variables=_FOUR | _ISOLATED),
     _PREFORK: _Case(CELERY, variables=_FOUR),
     _NEW_CHILDREN: _Case(variables=_FOUR | _UNTUNED),
     "celery, thread pool": _Case(CELERY),
+    "bare, 10 threads, CONN_MAX_AGE=0": _Case(LIMIT, loops=1, variables=_TEN_THREADS | _UNTUNED),
+    "bare, 10 threads": _Case(LIMIT, loops=1, variables=_TEN_THREADS),
     _NEW_THREADS: _Case(variables=_UNTUNED),
     _THREADS: _Case(),
     _KEYED: _Case(workload="W19 limit"),
@@ -79,7 +83,8 @@ class W19(Workload):
         "Each task reads one row of a model with eight columns by its primary key, changes it and calls `save()`. One "
         "worker command works on a backlog, and is measured for 3 seconds once all its processes have started. The "
         "bare loops call the same function without a queue, each in its own process. Isolated loops also check or "
-        "reset their connection after each call, as a worker does. Rows that name no other contender are "
+        "reset their connection after each call, as a worker does, and so do the bare threads and children. The "
+        "children get their tasks from a parent that only claims and settles. Rows that name no other contender are "
         "django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU time of the "
         "server is PostgreSQL's, and does not include Redis."
     )
@@ -140,7 +145,7 @@ def orders_sql(rows: int) -> str:
 
 def _template(lane: Lane, case: _Case) -> str:
     fill = [] if case.loops or case.contender == CELERY else [("changes", case.function, _ROWS)]
-    name = f"{case.workload} {case.function.removeprefix('change_')}"
+    name = f"{case.workload} {case.function.removeprefix('change_') if fill else 'rows'}"
     return lane.further_template(name, [orders_sql(_ROWS), *fill, "VACUUM ANALYZE"], case.workload)
 
 
