@@ -12,6 +12,7 @@ from inspect import Parameter, ismethod
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import signature
+from django_dhara.contrib.celery import _values
 from django_dhara.contrib.celery.exceptions import Ignore, Retry
 from django_dhara.contrib.celery.utils.time import get_exponential_backoff_interval
 from django_dhara.errors import Cancel, ChildDied, Discard, Snooze
@@ -59,7 +60,7 @@ def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
     return run
 
 
-def check_allowed(task: Task, error: BaseException | None, max_retries: int | None) -> None:
+def check_allowed(task: Task, error: BaseException | None, max_retries: int | None, args: Any, kwargs: Any) -> None:
     """Raise the same exception as Celery's `Task.retry` if the task cannot be retried."""
     request = task.request
     if request.called_directly:
@@ -70,7 +71,7 @@ def check_allowed(task: Task, error: BaseException | None, max_retries: int | No
         request.own_max_retries = max_retries
     if max_retries is not None and request.retries >= max_retries:
         message = f"{task.name}[{request.id}] has reached max_retries ({max_retries})."
-        raise error or task.MaxRetriesExceededError(message, task_args=request.args, task_kwargs=request.kwargs)
+        raise error or task.MaxRetriesExceededError(message, task_args=tuple(args), task_kwargs=kwargs)
 
 
 def merge_arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
@@ -114,8 +115,15 @@ def record_retry(request: Context, retry: Retry) -> None:
     retries.append(retry)
 
 
-def _retry_arguments(retry: Retry) -> tuple[Any, Any]:
-    return retry.sig.args, retry.sig.kwargs
+def _retry_arguments(retry: Retry) -> object:
+    return _values.comparable((retry.sig.args, retry.sig.kwargs))
+
+
+def snapshot(value: Any) -> Any:
+    """Copy nested dicts and lists. Celery sends a retry at once, so changes after `retry()` do not reach it."""
+    if type(value) is dict:
+        return {key: snapshot(item) for key, item in value.items()}
+    return type(value)(map(snapshot, value)) if type(value) in (list, tuple) else value
 
 
 def set_retry_delay(error: BaseException, seconds: float) -> BaseException:

@@ -59,7 +59,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
-    plain_form = typed.to_plain([args, kwargs]) if is_typed else None
+    plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
     _publishing.publish_before_run(task, request, context)
 
     original = request.retries, deepcopy(request.headers)
@@ -69,8 +69,8 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
 
         That is so if the run has changed its `retries` or `headers`, or an object in the arguments, which is shared.
         """
-        is_intact = not is_typed or typed.to_plain([args, kwargs]) == plain_form
-        is_intact &= (request.retries, request.headers) == original
+        is_intact = not is_typed or repr(typed.to_plain([args, kwargs])) == plain_form
+        is_intact &= _values.comparable((request.retries, request.headers)) == _values.comparable(original)
         return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
@@ -188,7 +188,8 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     same_call = task.signature(*arguments or (request.args, request.kwargs))
     calls = [(retry.sig or same_call, _retry_delay_seconds(retry)) for retry in retries]
     call, seconds = calls[-1]
-    is_unchanged = (list(call.args), call.kwargs) == arguments and call.options.keys().isdisjoint(_sending.OPTIONS)
+    is_unchanged = _values.comparable((list(call.args), call.kwargs)) == _values.comparable(arguments)
+    is_unchanged &= call.options.keys().isdisjoint(_sending.OPTIONS)
     cause = last_retry.exc if isinstance(last_retry.exc, Exception) else last_retry
     if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:
         raise _retries.set_retry_delay(cause, seconds)

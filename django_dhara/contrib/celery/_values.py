@@ -13,6 +13,7 @@ from uuid import UUID
 from django.utils.functional import Promise
 
 from django_dhara.contrib.celery._unmapped import REMEDIES
+from django_dhara.encoding import typed
 from django_dhara.errors import PayloadError, PayloadTypeError
 
 KIND, VALUE = "__type__", "__value__"
@@ -105,3 +106,8 @@ def decode(stored: Any, load_replaced: Callable[[Any], Any] = lambda ids: ids) -
     if isinstance(stored, dict):
         return {key: decode(item, load_replaced) for key, item in stored.items()}
     return [decode(item, load_replaced) for item in stored] if isinstance(stored, list) else stored
+
+
+def comparable(value: Any) -> tuple[Any, str]:
+    """Return a form for comparisons that also tells 1 from True, and sees time zones and the order of keys."""
+    return value, repr(typed.to_plain(value))

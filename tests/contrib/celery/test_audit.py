@@ -182,6 +182,10 @@ def poll(self):
     self.retry(max_retries=20)  # W143
     print(self.override_max_retries)  # W143
 @shared_task
+def refund(request, exc, traceback):
+    print(request.id, exc.args)
+    print(request.args[0])  # W143
+@shared_task
 def failed(request, exc, traceback):
     print(request.id, exc.args, traceback.upper())
     print(exc.retryable)  # W143

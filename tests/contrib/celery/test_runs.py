@@ -1,7 +1,8 @@
 """Retries, hooks and results of tasks that have rows."""
 
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from json import JSONDecodeError
 from unittest import mock
 from uuid import UUID
@@ -76,6 +77,63 @@ def test_a_retry_in_a_new_row_keeps_its_id_queue_and_chain(app, echo, changes):
     assert seen == [(number, result.parent.id, "slow") for number in range(6)]
     assert {row.timeout for row in Row.objects.filter(queue="slow")} == {9}
     assert result.get() == result.parent.get() == (2 if "kwargs" in changes else 1)
+
+
+NOON = datetime(2026, 6, 30, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (1, True),
+        (1, 1.0),
+        (10, Decimal("10.00")),
+        (Decimal(10), Decimal("10.00")),
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
+        (NOON, NOON.astimezone(timezone(timedelta(hours=14)))),
+    ],
+)
+def test_a_retry_gets_new_arguments_that_are_equal_to_the_old_ones(app, first, second):
+    fetch = app.task(bind=True)(
+        lambda self, value: str(value) if self.request.retries else self.retry([second], countdown=0)
+    )
+    result = fetch.delay(first)
+    run_all()
+    assert result.get() == str(second)
+
+
+def test_a_retry_keeps_its_row_if_its_arguments_are_the_same(app):
+    fetch = app.task(bind=True)(lambda self, **values: self.request.retries or self.retry(countdown=0))
+    result = fetch.delay(when=NOON, by={"bb": Decimal(1), "a": [1.5]})
+    run_all()
+    assert (result.get(), Row.objects.count()) == (1, 1)
+
+
+def test_changes_after_the_call_of_retry_do_not_reach_the_retry(app):
+    @app.task(bind=True)
+    def fetch(self, pages):
+        if self.request.retries:
+            return pages
+        try:
+            raise self.retry(countdown=0)
+        finally:
+            pages.clear()
+
+    result = fetch.delay([1, 2])
+    run_all()
+    assert result.get() == [1, 2]
+
+
+def test_max_retries_exceeded_has_the_arguments_of_the_refused_retry(app):
+    @app.task(bind=True, max_retries=0)
+    def fetch(self, page, size=None):
+        with pytest.raises(exceptions.MaxRetriesExceededError) as caught:
+            self.retry([page + 1], {"size": 2})
+        return caught.value.task_args, caught.value.task_kwargs
+
+    result = fetch.delay(1)
+    run_all()
+    assert result.get() == [[2], {"size": 2}]
 
 
 def test_a_retry_happens_although_the_function_catches_it(app):

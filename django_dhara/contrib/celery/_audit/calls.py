@@ -269,6 +269,15 @@ def check_errback(module: Module, node: ast.Attribute) -> Iterator[Finding]:
             yield Finding("W143", difference, "Pass all its values to Exception.__init__(), or use on_failure().")
 
 
+def check_errback_request(module: Module, node: ast.Attribute) -> Iterator[Finding]:
+    request = module.origin(node.value)
+    if isinstance(request, ast.arg) and node.attr in ("args", "kwargs", "headers") and _is_in_task(module, node):
+        last_three = getattr(module.parent(request), "args", [])[-3:]
+        if len(last_three) == 3 and last_three[0] is request and last_three[2].arg in ("tb", "traceback"):
+            difference = f"An errback gets the stored `{node.attr}`, without changes that the failed run has made."
+            yield Finding("W143", difference, "If it needs such changes, store them in a model, or use on_failure().")
+
+
 def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:
     name = _text(module, node.slice)
     if isinstance(node.ctx, ast.Store) and name in _TIMING_HEADERS and "headers" in ast.unparse(node.value):
@@ -383,6 +392,7 @@ RULES = (
     (ast.Call, check_retry),
     (ast.Call | ast.Attribute, check_retry_limit),
     (ast.Attribute, check_errback),
+    (ast.Attribute, check_errback_request),
     (ast.Subscript, check_header),
     (ast.ExceptHandler, check_soft_limit),
     (ast.ExceptHandler, check_exit),

@@ -254,10 +254,11 @@ class Task:
             MaxRetriesExceededError: no retries are left, and `exc` was not passed.
         """
         request = self.request
-        _retries.check_allowed(self, exc, max_retries)
+        args, kwargs = _retries.snapshot(_retries.merge_arguments(self, args, kwargs))
+        _retries.check_allowed(self, exc, max_retries, args, kwargs)
         if options.get("link") or options.get("link_error"):
             warn(f"A retry of {self.name} ignores `link` and `link_error`. Pass them when you first call the task.")
-        next_call = self.signature(*_retries.merge_arguments(self, args, kwargs), options)
+        next_call = self.signature(args, kwargs, _retries.snapshot(options))
         when = eta or (self.default_retry_delay if countdown is None else countdown)
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
