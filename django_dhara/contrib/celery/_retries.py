@@ -6,6 +6,7 @@ reads it from there.
 
 from __future__ import annotations
 
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from inspect import Parameter, ismethod
@@ -121,9 +122,9 @@ def _retry_arguments(retry: Retry) -> object:
 
 def snapshot(value: Any) -> Any:
     """Copy nested dicts and lists. Celery sends a retry at once, so changes after `retry()` do not reach it."""
-    if type(value) is dict:
-        return {key: snapshot(item) for key, item in value.items()}
-    return type(value)(map(snapshot, value)) if type(value) in (list, tuple) else value
+    if type(value) in (dict, defaultdict, OrderedDict):
+        return value | {key: snapshot(item) for key, item in value.items()}
+    return type(value)(map(snapshot, value)) if type(value) in (list, tuple, set) else value
 
 
 def set_retry_delay(error: BaseException, seconds: float) -> BaseException:

@@ -181,6 +181,7 @@ def poll(self):
     self.retry(countdown=1)
     self.retry(max_retries=20)  # W143
     print(self.override_max_retries)  # W143
+    print(self.request.hostname.split("@"))  # W143
 @shared_task
 def refund(request, exc, traceback):
     print(request.id, exc.args)

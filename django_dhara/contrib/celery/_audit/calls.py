@@ -278,6 +278,12 @@ def check_errback_request(module: Module, node: ast.Attribute) -> Iterator[Findi
             yield Finding("W143", difference, "If it needs such changes, store them in a model, or use on_failure().")
 
 
+def check_hostname(module: Module, node: ast.Attribute) -> Iterator[Finding]:
+    if node.attr == "hostname" and getattr(node.value, "attr", "") == "request" and _is_in_task(module, node):
+        difference = "`request.hostname` is the name of the host. It has no `@`, and inspect() does not know it."
+        yield Finding("W143", difference, "For the queue, read `request.delivery_info['routing_key']`.")
+
+
 def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:
     name = _text(module, node.slice)
     if isinstance(node.ctx, ast.Store) and name in _TIMING_HEADERS and "headers" in ast.unparse(node.value):
@@ -393,6 +399,7 @@ RULES = (
     (ast.Call | ast.Attribute, check_retry_limit),
     (ast.Attribute, check_errback),
     (ast.Attribute, check_errback_request),
+    (ast.Attribute, check_hostname),
     (ast.Subscript, check_header),
     (ast.ExceptHandler, check_soft_limit),
     (ast.ExceptHandler, check_exit),

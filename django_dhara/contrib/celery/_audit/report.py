@@ -111,6 +111,10 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
             "All steps of a flow are enqueued at once, so routers, an overridden apply_async(), task_revoked and "
             "publish receivers that write to a message do not see the result of the previous step in `args`."
         ),
+        (
+            "Errbacks run later, each in its own task: after on_failure(), in any order, and without the tenant, the "
+            "language or other context of the failed run."
+        ),
         "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
         "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
         "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
