@@ -110,6 +110,7 @@ COMMANDS = (
     "dhara_stats",
     "dhara_top",
     "dhara_token",
+    "dhara_alert",
     "dhara_health",
     "dhara_doctor",
     "dhara_migrate",

@@ -30,7 +30,9 @@ from django.test import Client
 from benchmarks.workloads.pages import PAGES
 from django_dhara import task
 from django_dhara.admin.dead_letters.grouping import load_groups
+from django_dhara.database import sql
 from django_dhara.models import Task
+from django_dhara.stats.aggregates import summarize_period
 
 #: Warm-up requests for each page, which compile templates and prepare statements.
 _UNMEASURED = 2
@@ -45,6 +47,8 @@ def main(count: int) -> None:
     call_command("migrate", verbosity=0)
     for number in range(30):
         task(name=f"shop.tasks.f{number}")(ship)
+    while summarize_period(sql.on("default")):  # as workers do
+        pass
     client = Client()
     client.force_login(User.objects.create_superuser("operator"))
     chosen = _chosen(client)

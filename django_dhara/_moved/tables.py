@@ -251,6 +251,7 @@ ARRIVED = {
     "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
     "run.interrupts": {"run.overdue": "guard_commit raise_if_superseded"},
     "run.state": {"execution": "Reporter Run"},
+    "stats.tally": {"stats.past": "Tally"},
     "tasks.backends": {
         "operate.follow_up": "wake",
         "operations": "backend_class our_backend our_backends wake_at_commit",

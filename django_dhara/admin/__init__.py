@@ -23,6 +23,8 @@ readonly.py      the base class of all pages
 forms.py         collects the errors of a page's forms
 lists.py         the base classes of all lists
 calls.py         shows a task as a call, such as `ship(order_id=26)`
+objects.py       shows the model instances among the arguments by name
+object_links.py  `tasks_link`, which leads from an object in a project's own admin to its tasks
 audit.py         reads and writes entries in Django's admin log
 links.py         URLs of pages
 databases.py     the database that a page shows
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from django_dhara.admin.event_pages.event_admin import EventAdmin
     from django_dhara.admin.limit_pages.limit_admin import LimitAdmin
     from django_dhara.admin.model_actions.action import task_action
+    from django_dhara.admin.object_links import tasks_link
     from django_dhara.admin.queue_pages.queue_admin import QueueAdmin
     from django_dhara.admin.schedule_pages.schedule_admin import ScheduleAdmin
     from django_dhara.admin.task_list.bulk_changes import BulkChangeAdmin
@@ -55,11 +58,14 @@ __all__ = [
     "TokenAdmin",
     "WorkerAdmin",
     "task_action",
+    "tasks_link",
 ]
 
 _MODULES = {pages.module: pages.class_name for pages in registration.PAGES.values()}
 
 if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
-    __getattr__ = import_on_first_use(__name__, {**_MODULES, "model_actions.action": "task_action"})
+    __getattr__ = import_on_first_use(
+        __name__, {**_MODULES, "model_actions.action": "task_action", "object_links": "tasks_link"}
+    )
 
 registration.register_stand_ins()

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from django.db import DatabaseError
 from django.db.models import Case, Func, IntegerField, Q, Sum, When, Window
+from django.db.models.fields.json import KeyTextTransform
 from django.db.models.lookups import LessThanOrEqual
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -21,6 +22,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.task_page import json_tree
 from django_dhara.admin.text import NAME_LENGTH, format_name, visible
 from django_dhara.encoding import rare_options
+from django_dhara.encoding.objects import Reference, find_references
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.humanize import truncate_name
 from django_dhara.models import Task
@@ -31,6 +33,8 @@ from django_dhara.telemetry import log_lines
 
 #: The number of characters to show of one value, and of all arguments together.
 MAX_VALUE_LENGTH, MAX_ARGUMENTS_LENGTH = 40, 100
+#: The number of model instances that are shown by name for one task.
+MAX_OBJECTS = 20
 #: The number of bytes of arguments that one page reads, starting with the smallest, and the timeout for reading them.
 MAX_BYTES, TIMEOUT_SECONDS = 1_000_000, 0.5
 
@@ -52,6 +56,8 @@ class ShownCall(NamedTuple):
     function: str
     #: None if the arguments are hidden, erased, too large or invalid.
     arguments: list[Argument] | None = None
+    #: The first model instances among the arguments, except for those that `REDACT` has changed.
+    objects: tuple[Reference, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.name}({self.arguments_text})"
@@ -108,13 +114,14 @@ def load_calls(alias: str, ids: Iterable[UUID | str]) -> dict[UUID, ShownCall]:
         When(Q((f"metadata__{OPTIONS_KEY}__{rare_options.IS_ERASED}", True)), then=None),
         When(LessThanOrEqual(size_so_far, MAX_BYTES), then=displayed_text("payload")),
     )
+    notes = Case(When(LessThanOrEqual(size_so_far, MAX_BYTES), then=KeyTextTransform("types", "payload")))
     try:
         with databases.time_limit(alias, TIMEOUT_SECONDS):
-            rows = list(tasks.values_list("id", "function", text))
+            rows = list(tasks.values_list("id", "function", text, notes))
     except (databases.TooSlow, DatabaseError):  # one damaged row must not break the whole list
         log_lines.ARGUMENTS_NOT_READ.log_throttled(alias, exc_info=True)
         return {id_: ShownCall(function) for id_, function in tasks.values_list("id", "function")}
-    return {id_: _redact(function, text) for id_, function, text in rows}
+    return {id_: _redact(*row) for id_, *row in rows}
 
 
 def load_call(task: Any) -> ShownCall:
@@ -129,9 +136,18 @@ def show_handlers(alias: str, handlers: FailureHandlers) -> FailureHandlers:
     return handlers._replace(tasks=tasks)
 
 
-def _redact(function: str, text: str | None) -> ShownCall:
+def _redact(function: str, text: str | None, notes: str | None = None) -> ShownCall:
     shown = redaction.redact_arguments(function, text).text if text else ""
-    return ShownCall(function, name_arguments(function, shown, text or ""))
+    objects = _find_objects(shown, notes)
+    if objects and shown is not text:
+        stored = set(_find_objects(text or "", notes))
+        objects = [reference for reference in objects if reference in stored]
+    return ShownCall(function, name_arguments(function, shown, text or ""), tuple(objects))
+
+
+def _find_objects(text: str, notes: str | None) -> list[Reference]:
+    parts, types = (_split_payload(text), _split_payload(notes)) if notes and '"model"' in notes else (None, None)
+    return list(islice(find_references(*parts, types), MAX_OBJECTS)) if parts and types else []
 
 
 def name_arguments(function: str, shown: str, stored: str) -> list[Argument] | None:
@@ -162,6 +178,14 @@ def _split_payload(text: str) -> tuple[list[Any], dict[str, Any]] | None:
         case {"args": list(args), "kwargs": dict(kwargs)}:
             return args, kwargs
     return None
+
+
+def describe_path(function: str, reference: Reference) -> str:
+    """Return the name of the argument that holds an instance, such as `order` or `lines.0.product`."""
+    _section, first, *rest = reference.path
+    names = parameters.positional_names(registry.find(function))
+    name = names[first] if isinstance(first, int) and first < len(names) else first
+    return ".".join(map(str, [name, *rest]))
 
 
 def shorten(value: Any) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from django.http import HttpRequest
+from django.http import HttpRequest, QueryDict
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -45,6 +45,16 @@ class Links:
     def __init__(self, request: HttpRequest) -> None:
         self._site = getattr(request, "current_app", None)
         self._database_params = databases.query_params(databases.selected_alias(request))
+
+    @classmethod
+    def of_database(cls, alias: str) -> Links:
+        """Build URLs for the default admin site, outside a request."""
+        request = HttpRequest()
+        request.GET = QueryDict(urlencode({databases.PARAMETER: alias}))
+        return cls(request)
+
+    def overview(self) -> str:
+        return self._build_url("overview_changelist", {})
 
     def tasks(self, **filters: str) -> str:
         return self._build_url("task_changelist", filters)

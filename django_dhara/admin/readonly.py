@@ -165,6 +165,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """Render a template with the context that the admin's base templates need."""
         request.current_app = self.admin_site.name
         base_context = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
+        base_context["dhara_site"] = self.admin_site
         return TemplateResponse(request, template, {**self.admin_site.each_context(request), **base_context, **context})
 
     def confirm(self, request: HttpRequest, title: str, rows: Sequence[Any] = (), **context: Any) -> TemplateResponse:

@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 
 from django_dhara import humanize
-from django_dhara.states import State
+from django_dhara.states import State, StepKind
 
 #: A symbol for each state, so that states can be distinguished without relying on color.
 STATE_SYMBOLS = {
@@ -68,6 +68,11 @@ def exact_time_html(when: datetime, now: datetime) -> SafeString:
     return format_html(markup, when.isoformat(), exact_time(when), relative_time(when, now))
 
 
+def short_time_html(when: datetime) -> SafeString:
+    """Return a `<time>` element that shows a future time to the minute."""
+    return _time_element(when, exact_time(when)[:16], "future")
+
+
 def age_html(when: datetime, now: datetime) -> SafeString:
     """Return a `<time>` element that shows the time elapsed since `when`, such as "5 min"."""
     return _time_element(when, format_duration(max(round((now - when).total_seconds()), 0)), "past")
@@ -83,6 +88,11 @@ def state_badge(state: str) -> SafeString:
     if state not in State.values:
         return colored_label("unknown", "?", visible(state))
     return colored_label(state.lower(), STATE_SYMBOLS[State(state)], str(State(state).label))
+
+
+def wait_badge(kind: str) -> SafeString:
+    """Return the badge that a durable task has in place of its state, while it is asleep at a wait of this kind."""
+    return colored_label("pending", "◔", _("Sleeping") if kind == StepKind.SLEEP else _("Waiting"))
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:

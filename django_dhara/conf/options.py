@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import Field, dataclass, field, fields
 from typing import Any, Literal, NamedTuple
+from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -26,6 +27,20 @@ _DAY = 86_400.0
 
 def number_field(default: float, *, at_least: float, at_most: float) -> Any:
     return field(default=default, metadata={"at_least": at_least, "at_most": at_most})
+
+
+def url_field() -> Any:
+    """Return a field for a URL. It may contain a secret, so messages do not show its value."""
+    return field(default="", repr=False, metadata={"parse": _parse_url})
+
+
+def _parse_url(raw: Any) -> str:
+    url = _parse_string("" if raw is None else raw).strip()
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        if not url or (parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isprintable()):
+            return url
+    raise ValueError("must be a URL that starts with https:// or http://")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +156,9 @@ class Options:
     notify: bool = True
     #: A connection string for LISTEN that bypasses a transaction pooler. If empty, the settings in DATABASES are used.
     listen_dsn: str = ""
+    #: A URL that each worker requests once a minute, so that a service such as healthchecks.io notices when all of them
+    #: are down. See [Alerts](../alerts.md#when-all-workers-are-down).
+    heartbeat_url: str = url_field()
 
     #: Assigns a queue and a priority to functions by pattern, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
     routes: tuple[Route, ...] = ()
@@ -217,7 +235,9 @@ def find_problems(
         try:
             values[name] = parse(name, raw)
         except ValueError as error:
-            yield Problem("value", name, where, f"{error}, not {short_repr(raw)}.")
+            yield Problem(
+                "value", name, where, f"{error}, not {short_repr(raw)}." if OPTIONS[name].repr else f"{error}."
+            )
     yield from _find_conflicts(alias, Options(**values))
 
 
@@ -294,6 +314,8 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
         ValueError: the value is invalid. The message describes the valid values.
     """
     default = option.default
+    if "parse" in option.metadata:
+        return option.metadata["parse"](raw)
     if isinstance(default, bool):
         return _parse_bool(raw)
     if isinstance(default, tuple):

@@ -15,7 +15,7 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr
+from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr, url_field
 
 #: The minimum length of a secret in the settings, such as OBSERVE_TOKEN.
 MIN_SECRET_LENGTH = 16
@@ -58,6 +58,20 @@ def validate_module_names(names: tuple[str, ...]) -> None:
             raise ValueError("must be a list of modules or packages, such as 'shop.jobs' or '*.jobs'")
 
 
+def parse_addresses(raw: Any) -> tuple[str, ...]:
+    """Read email addresses from text with commas, or from a list that may also have pairs, as `ADMINS` does.
+
+    Raises:
+        ValueError: an item is not an address.
+    """
+    items = [part for part in raw.split(",") if part.strip()] if isinstance(raw, str) else raw or ()
+    if isinstance(items, (list, tuple)):
+        addresses = [item[-1] if isinstance(item, (list, tuple)) and len(item) == 2 else item for item in items]
+        if all(isinstance(each, str) and each.count("@") == 1 and each.strip().isprintable() for each in addresses):
+            return tuple(address.strip() for address in addresses)
+    raise ValueError("must be a list of email addresses")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectSettings:
     """The settings in `DHARA`. Each key is the field's name in uppercase."""
@@ -80,6 +94,25 @@ class ProjectSettings:
     #: The functions that the admin offers to [run by hand](../admin.md#run-a-task-by-hand) and to schedule, such as
     #: `["shop.tasks.ship", "reports.*"]`. `*` matches any text. If the list is empty, the admin offers none.
     admin_functions: tuple[str, ...] = ("*",)
+
+    #: With `REDACT`, the models whose [tasks can be searched](../admin.md#from-an-object-to-its-tasks), such as
+    #: `["shop.Order"]`. Such a search reveals that an object is an argument, even if `REDACT` hides it.
+    searchable_models: tuple[str, ...] = ()
+
+    #: The addresses that get [alerts](../alerts.md) by mail.
+    alert_emails: tuple[str, ...] = field(default=(), metadata={"parse": parse_addresses})
+    #: A URL to which alerts are posted as JSON, such as an incoming webhook of Slack or Mattermost.
+    alert_webhook_url: str = url_field()
+    #: The address of the site, such as "https://shop.example.com". Alerts use it for their links to the admin.
+    alert_site_url: str = url_field()
+    #: The least severe problems that cause an alert: "critical", "warning" or "note".
+    alert_level: str = field(default="warning", metadata={"choices": ("critical", "warning", "note")})
+    #: How long a problem must have been on the overview before it is announced.
+    alert_after_seconds: float = number_field(30.0, at_least=0, at_most=86_400)
+    #: How long a problem must have been gone before its end is announced. If it returns sooner, nothing is sent.
+    alert_clear_seconds: float = number_field(300.0, at_least=0, at_most=86_400)
+    #: How often one of the workers checks for problems, if alerts are in use.
+    alert_check_seconds: float = number_field(15.0, at_least=0.1, at_most=3600)
 
     #: The largest request body that the API reads. The limit for each payload is `MAX_PAYLOAD_BYTES`.
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
@@ -143,7 +176,7 @@ def find_problems() -> Iterator[Problem]:
         try:
             _parse_value(key.lower(), raw)
         except ValueError as error:
-            shown_value = "" if key == "OBSERVE_TOKEN" else f", not {short_repr(raw)}"
+            shown_value = f", not {short_repr(raw)}" if KEYS[key.lower()].repr else ""
             yield Problem("value", key, where, f"{error}{shown_value}.")
 
 

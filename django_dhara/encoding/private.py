@@ -15,6 +15,8 @@ from dataclasses import replace
 from django_dhara.encoding.payload import Encoded
 
 KEY = "private"
+#: If this key of a mail task's metadata is true, erasing the task removes the private part, but keeps the arguments.
+MAIL_TASKS, KEEPS_ARGUMENTS = "django_dhara.mail.tasks.", "keep_summary"
 
 
 def add(encoded: Encoded, text: str) -> Encoded:

@@ -25,6 +25,8 @@ RUN_NOW = "run_now"
 RESULT_TYPE = "result_type"
 #: The metadata key that holds the history of corrections; see `access/corrections.py`.
 CORRECTIONS = "corrections"
+#: The metadata key that lists the model instances among the arguments; see `objects.py`.
+OBJECTS = "objects"
 #: The errors from reading an option. Another program may have written the row.
 _MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 

@@ -326,7 +326,7 @@ class _Converter:
         allowed = [Model] if annotation is ANY_CLASS else _classes_of_kind("model", annotation)
         if not issubclass(cls, tuple(allowed)):
             raise _not_annotated(cls, annotation, "value.pk")
-        keys = [_plain_key(value, field) for field in meta.pk_fields]
+        keys = [plain_key(value, field) for field in meta.pk_fields]
         if None in keys or value._state.adding:  # noqa: SLF001
             raise Refused(f"this {meta.label} is not in the database, so the task could not load it; save it first")
         database = instance_database(value)
@@ -350,7 +350,7 @@ def instance_database(instance: Model) -> str:
     return source if source in shard_databases() else router.db_for_write(instance.__class__, instance=instance)
 
 
-def _plain_key(instance: Model, field: Any) -> Any:
+def plain_key(instance: Any, field: Any) -> Any:
     value = getattr(instance, field.attname)
     return value if value is None or type(value) in (int, str) else field.value_to_string(instance)
 

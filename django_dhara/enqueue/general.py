@@ -313,7 +313,9 @@ def _insert_new_rows(
 def _differ_only_in_payload(rows: list[Row]) -> bool:
     first = rows[0]
     is_plain = first.key is None and first.line is None and first.expires is None and not first.replaces
-    return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
+    return is_plain and all(
+        row.task is first.task and row.awaits is None and row.metadata == first.metadata for row in rows
+    )
 
 
 def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:

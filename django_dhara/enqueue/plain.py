@@ -18,6 +18,7 @@ from django_dhara.compat import DjangoTask, task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.encoding.calls import encode_call
+from django_dhara.encoding.objects import list_objects
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
@@ -54,6 +55,8 @@ def enqueue_plain(
     except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
     if encoded.types:
+        if list_objects(encoded):  # they are listed in the metadata
+            return None
         check_instances(encoded.types, backend.alias)
     id_, function, connection = new_task_id(backend.alias), task.module_path, connections[options.database]
     values = {

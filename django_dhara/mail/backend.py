@@ -21,6 +21,7 @@ from django.core.mail.backends import console, locmem
 from django.core.mail.backends.base import BaseEmailBackend
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
+from django_dhara.encoding import private
 from django_dhara.encoding.payload import clean_text
 from django_dhara.errors import PayloadTooLarge, ShardError
 from django_dhara.mail import content, options
@@ -81,7 +82,10 @@ class EmailBackend(BaseEmailBackend):
         Raises:
             InvalidTask: an option is invalid. This exception is defined by Django.
         """
-        return task.using(**options.select(self.options, options.CALL_OPTIONS))
+        metadata: dict[str, Any] = (
+            {"metadata": {private.KEEPS_ARGUMENTS: True}} if self.options.get("keep_summary") else {}
+        )
+        return task.using(**options.select(self.options, options.CALL_OPTIONS), **metadata)
 
     def _build_calls(self, task: Task, messages: Sequence[EmailMessage]) -> list[Call]:
         from django_dhara.tasks import Call

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from smtplib import SMTP, SMTPRecipientsRefused, SMTPResponseException, SMTPServerDisconnected
 from typing import TYPE_CHECKING, Any
 
-from django.core.mail import EmailMessage
+from django.core.mail import EmailMessage, get_connection
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 from django.utils import timezone
 
@@ -74,6 +74,19 @@ def send_now(mailer: str | None, message: EmailMessage) -> int:
     backend = options.wrapped_backend(mailer)
     with _connected(backend):
         return backend.send_messages([message]) or 0
+
+
+def send_without_queue(message: EmailMessage) -> None:
+    """Send a message with the project's default backend, or with the one that it wraps if it is Dhara's.
+
+    Raises:
+        Exception: the message was not sent.
+    """
+    is_plain = options.mailer_settings() is None and not any(options.queueing_mailers())
+    backend = get_connection() if is_plain else options.wrapped_backend(options.default_mailer())
+    with _connected(backend):
+        if backend.send_messages([message]) == 0:
+            raise MessageDeferred("The email backend did not send the message, and reported no error.")
 
 
 @contextmanager

@@ -18,8 +18,8 @@ SMTP_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
 CALL_OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "expires", "keep")
 #: The options that are passed to `@task`. They are the same for all mailers, which all use one task function.
 FUNCTION_OPTIONS = ("backend", "backoff", "limits")
-_MAILER_KEYS = ("using", *CALL_OPTIONS)
-_SETTING_KEYS = ("email_backend", *CALL_OPTIONS, *FUNCTION_OPTIONS)
+_MAILER_KEYS = ("using", "keep_summary", *CALL_OPTIONS)
+_SETTING_KEYS = ("email_backend", "keep_summary", *CALL_OPTIONS, *FUNCTION_OPTIONS)
 
 
 def mailer_settings() -> Mapping[str, Any] | None:
@@ -67,7 +67,10 @@ def read(alias: str | None = None, given: Mapping[str, Any] | None = None) -> di
     shared_options = getattr(settings, "DHARA_EMAIL", {})
     _check_keys("DHARA_EMAIL", shared_options, _SETTING_KEYS)
     _check_keys(f"MAILERS[{alias!r}]['OPTIONS']", given or {}, _MAILER_KEYS)
-    return {**shared_options, **(given or {})}
+    options = {**shared_options, **(given or {})}
+    if not isinstance(keep_summary := options.get("keep_summary", False), bool):
+        raise ImproperlyConfigured(f"The email option 'keep_summary' must be True or False, not {keep_summary!r}.")
+    return options
 
 
 def _check_keys(where: str, options: object, valid_keys: tuple[str, ...]) -> None:

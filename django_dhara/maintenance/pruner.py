@@ -108,7 +108,12 @@ def get_record_pruning_jobs(options: Options, *, is_thorough: bool = False) -> l
     """Return the jobs that prune everything except tasks. Each job deletes one batch per call and returns the count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
     orphans = [Orphans(table, Pruner.BATCH, is_thorough=is_thorough) for table in (STEPS, LOGS)]
-    return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
+    return [stats.roll_up, summarize, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
+
+
+def summarize(execute: Execute) -> int:
+    """Sum up the statistics of one past period. Returns `Pruner.BATCH` if there may be more."""
+    return Pruner.BATCH if stats.aggregates.summarize_period(execute) else 0
 
 
 def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:

@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 if not apps.is_installed("django_dhara"):  # clearer than Django's own error about a missing app_label
     raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 
+from django_dhara.models.alerts import AlertMessage, AlertState
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
@@ -18,7 +19,7 @@ from django_dhara.models.logs import RunLog
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
-from django_dhara.models.statistics import Aggregate, Minute, Quarter
+from django_dhara.models.statistics import Aggregate, Minute, Quarter, Summary
 from django_dhara.models.steps import Step
 from django_dhara.models.tasks import (
     AWAITING,
@@ -50,6 +51,8 @@ __all__ = [
     "SUSPECTED",
     "WAITING",
     "Aggregate",
+    "AlertMessage",
+    "AlertState",
     "AppliedMigration",
     "Attempt",
     "BulkChange",
@@ -68,6 +71,7 @@ __all__ = [
     "Schedule",
     "Slot",
     "Step",
+    "Summary",
     "Sweep",
     "Task",
     "TaskQuerySet",

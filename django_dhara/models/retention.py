@@ -42,6 +42,20 @@ class PostgresExpression(models.Func):
         return self.sql if connection.vendor == "postgresql" else "finished_at", ()
 
 
+class GinIndex(models.Index):
+    """A GIN index on PostgreSQL, and a plain one elsewhere. Django's own class needs `django.contrib.postgres`.
+
+    It has no list of pending entries, because some enqueue or claim would have to empty that list.
+    """
+
+    def create_sql(self, model: Any, schema_editor: Any, using: str = "", **kwargs: Any) -> Any:
+        if schema_editor.connection.vendor != "postgresql":
+            return super().create_sql(model, schema_editor, using, **kwargs)
+        statement: Any = super().create_sql(model, schema_editor, " USING gin", **kwargs)
+        statement.parts["extra"] = " WITH (fastupdate = off)" + statement.parts["extra"]
+        return statement
+
+
 class PruneCursor(models.Model):
     """A saved position that lets the pruner skip old tasks with a long `keep` period.
 

@@ -66,3 +66,18 @@ class Quarter(Aggregate):
 
     def __str__(self) -> str:
         return f"{self.start:%Y-%m-%d %H:%M} {self.function}"
+
+
+class Summary(models.Model):
+    """The sums of the `Quarter` rows of two hours, for all backends. See `stats/summaries.py`."""
+
+    start = models.DateTimeField(primary_key=True)
+    sums = models.JSONField()
+
+    class Meta:
+        db_table = "dhara_summary"
+        default_permissions = ()
+        constraints = (readable("dhara_summary_times", "start"),)
+
+    def __str__(self) -> str:
+        return f"{self.start:%Y-%m-%d %H:%M}"

@@ -16,7 +16,7 @@ from django.db.models.functions import Left, Now, StrIndex
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
-from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, PostgresExpression
+from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, GinIndex, PostgresExpression
 from django_dhara.states import FINAL, QUEUED, RESOLVED, REVIVABLE, State
 
 if TYPE_CHECKING:
@@ -34,6 +34,9 @@ LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NUL
 REJOINED = (
     "(line IS NOT NULL AND awaits IS NULL AND state BETWEEN 'HELD' AND 'HELD' AND (lease > 0 OR run_at <> enqueued_at))"
 )
+
+#: The model instances among a task's arguments, as the index `dhara_task_objects` has them; see `encoding/objects.py`.
+OBJECTS = "(metadata #> '{dhara.options,objects}')"
 
 #: With `state = 'DEAD'`, the raw SQL equivalent of `dead_letters()`.
 IS_UNRESOLVED = f"starts_with(error_fingerprint, '{RESOLVED}') IS NOT TRUE"
@@ -277,7 +280,7 @@ class Task(models.Model):
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),
                 condition=Q(state=State.DEAD),
             ),
-            # The remaining indexes contain only tasks that use limits, flows, expiry, `keep` or `erase`.
+            # The remaining indexes contain only tasks that use limits, flows, expiry, `keep`, `erase` or models.
             models.Index(
                 name="dhara_task_lines",
                 fields=("backend", "queue", "function", "priority", "line", "run_at", "id"),
@@ -316,6 +319,11 @@ class Task(models.Model):
                 F("finished_at"),
                 name="dhara_task_retention",
                 condition=Q(PostgresExpression(HAS_OWN_RETENTION, models.BooleanField())),
+            ),
+            GinIndex(
+                PostgresExpression(OBJECTS),
+                name="dhara_task_objects",
+                condition=Q(PostgresExpression(f"({OBJECTS} IS NOT NULL)", models.BooleanField())),
             ),
         )
 

@@ -24,6 +24,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.encoding import calls, payload, private, rare_options
 from django_dhara.encoding.jsonb import compact
+from django_dhara.encoding.objects import list_objects
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import PayloadError, UnknownFunction
 from django_dhara.flows import inputs
@@ -146,10 +147,13 @@ def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], b
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
+    had_objects = options.pop(rare_options.OBJECTS, None)
+    if names := list_objects(new_row.encoded):
+        options[rare_options.OBJECTS] = names
     values |= {path.KEY: {str(row.pk): note}} if note else {}
     text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
     columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField()), "line": new_row.line}
-    if options:
+    if options or had_objects:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}
     _release_results(database, row.pk, new_row.encoded.text)
     if changed:  # a new call with the old arguments must not count as a duplicate of this task

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from django_dhara.database.link_sql import IS_NEEDED, OPEN, has_link
 from django_dhara.database.sql import Execute
-from django_dhara.encoding import rare_options
+from django_dhara.encoding import private, rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.pruning.cleanup import delete_steps_and_logs
@@ -113,19 +113,21 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
 
 #: The options that are removed when a task is erased. Removing `erase` also takes the task out of the index's "erase"
 #: section.
-_ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY}"
+_ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY},{rare_options.OBJECTS}"
+_KEEPS_ARGUMENTS = f"""((
+    starts_with(function, '{private.MAIL_TASKS}') AND metadata -> '{private.KEEPS_ARGUMENTS}' = 'true') IS TRUE)"""
 #: Erases the data of tasks. This includes the payload hash, from which short arguments could be guessed, and error
 #: messages, which often quote the arguments. `reason` marks the result as erased, unless the task returned None: in
 #: that case the result is still available.
 _ERASE = f"""{LOCK_IF_UNCHANGED.format(verb="erase")},
 erased AS (
     UPDATE dhara_task
-    SET payload = '{rare_options.ERASED_PAYLOAD}', payload_hash = NULL, line = NULL,
-        result = NULL, progress = NULL, checkpoint = NULL,
+    SET payload = CASE WHEN {_KEEPS_ARGUMENTS} THEN payload - '{private.KEY}' ELSE '{rare_options.ERASED_PAYLOAD}' END,
+        payload_hash = NULL, line = NULL, result = NULL, progress = NULL, checkpoint = NULL,
         reason = CASE WHEN result <> 'null' OR reason IS NOT NULL THEN '{ERASED}' END,
         metadata = jsonb_set(metadata, ARRAY['{OPTIONS_KEY}'],
                              ((metadata -> '{OPTIONS_KEY}') - '{{{_ERASED_OPTIONS}}}'::text[])
-                             || jsonb_build_object('{rare_options.IS_ERASED}', true))
+                             || jsonb_build_object('{rare_options.IS_ERASED}', NOT {_KEEPS_ARGUMENTS}))
     WHERE id = ANY (ARRAY(SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED})) AND {SECTION} = 'erase'
     RETURNING id
 ),

@@ -29,6 +29,7 @@ from django.db.models.lookups import (
 from django_dhara.access import redaction
 from django_dhara.encoding.user_text import JSON_WORDS
 from django_dhara.models import Worker
+from django_dhara.models.tasks import OBJECTS
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
@@ -165,6 +166,11 @@ def _match_any_argument(value: language.Value) -> Q:
     return Q(RawSQL(sql_text, (_HAS_VALUE, values), BooleanField()))  # noqa: S611 - the values are bound
 
 
+def match_objects(*names: str) -> Q:
+    """Return a filter for the tasks that have one of these model instances as an argument. It can use an index."""
+    return Q(RawSQL(f"{OBJECTS} IS NOT NULL AND {OBJECTS} ?| %s::text[]", (list(names),), BooleanField()))  # noqa: S611 - the values are bound
+
+
 def _match_function(value: language.Value) -> Q:
     return _match_name("function", value, plain=Q(function=value.text) | Q(function__endswith=f".{value.text}"))
 
@@ -196,6 +202,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     "priority": lambda value: _match_number(F("priority"), value.text),
     "attempts": lambda value: _match_number(ATTEMPTS, value.text),
     "id": lambda value: _match_id_prefix("id", value.text),
+    "object": lambda value: match_objects(value.text),
     "parent": lambda value: Q(parent_id=UUID(value.text)),
 }
 

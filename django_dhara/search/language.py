@@ -13,14 +13,20 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
+from types import SimpleNamespace
 from typing import NamedTuple
 from uuid import UUID
 
+from django.apps import apps
+from django.core.exceptions import ValidationError
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
+from django_dhara.conf import project
 from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS
+from django_dhara.encoding.objects import object_name
+from django_dhara.encoding.typed import plain_key
 from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText, either, unquote
 from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
@@ -243,6 +249,23 @@ def _check_full_id(value: Value) -> Value:
         raise _InvalidTerm(_("“%s” is not a valid id. This field requires a full id.") % value.text) from None
 
 
+def _check_object(value: Value) -> Value:
+    label, _colon, key = value.text.partition(":")
+    try:
+        model = apps.get_model(label)
+        field = model._meta.pk  # noqa: SLF001
+        name = object_name(model, plain_key(SimpleNamespace(**{field.attname: field.to_python(key or None)}), field))
+    except (LookupError, TypeError, ValueError, ValidationError):
+        key = ""
+    if not key:
+        raise _InvalidTerm(_("“%s” is not an object. Use its app, model and id, as in shop.order:26.") % value.text)
+    allowed = {each.lower() for each in project.read_with_fallbacks().searchable_models}
+    if redaction.is_redacting() and name.partition(":")[0] not in allowed:
+        message = _('Arguments are redacted. To allow this search, add %s to DHARA["SEARCHABLE_MODELS"].')
+        raise _InvalidTerm(message % name.partition(":")[0])
+    return Value(name) if _PLAIN.fullmatch(name.replace(":", "")) else Value(name, exact=True)
+
+
 def is_id(text: str) -> bool:
     """Return whether the text is an id or an id prefix."""
     return bool(_HEX.fullmatch(text)) and 4 <= len(text.replace("-", "")) <= 32
@@ -285,6 +308,7 @@ FIELDS: Mapping[str, Field] = {
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
     "id": Field(_check_id, "id:018f", gettext_lazy("at least the first four digits of the id")),
     "parent": Field(_check_full_id, "parent:018f2c3a-…", gettext_lazy("the id of the task that enqueued it")),
+    "object": Field(_check_object, "object:shop.order:…", gettext_lazy("a model instance among the arguments, by id")),
     "backend": Field(_check_text, "backend:default", gettext_lazy("an alias in TASKS")),
     "fingerprint": Field(
         _check_text,

@@ -28,6 +28,7 @@ from django_dhara.search.conditions import conditions
 from django_dhara.search.language import Search
 from django_dhara.search.sources import (
     MAX_SMALL_SOURCE_ROWS,
+    USE_INDEXES,
     Source,
     choose_source,
     remaining_terms,
@@ -120,13 +121,6 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
     return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, condition, start, size, window))
 
 
-#: Disables sorting, because the index already returns the rows in order. With missing or stale statistics, the planner
-#: may wrongly expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. In either case
-#: it would read and sort all rows instead of using the index order. Where a sort is needed anyway, its inflated cost
-#: would trigger JIT compilation, which takes longer than the query.
-_DISABLE_SORT = {"enable_sort": "off", "jit": "off"}
-
-
 def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Result]) -> _Result:
     """Call `query` with a window size, under a statement timeout.
 
@@ -134,9 +128,9 @@ def _run_with_time_limit(alias: str, search: Search, query: Callable[[int], _Res
     """
     windows = WINDOWS if search.reads_arguments else WINDOWS[:1]
     for window in windows[:-1]:
-        with suppress(TooSlow), time_limit(alias, TIMEOUT_SECONDS, **_DISABLE_SORT):
+        with suppress(TooSlow), time_limit(alias, TIMEOUT_SECONDS, **USE_INDEXES):
             return query(window)
-    with time_limit(alias, 2 * TIMEOUT_SECONDS, **_DISABLE_SORT):
+    with time_limit(alias, 2 * TIMEOUT_SECONDS, **USE_INDEXES):
         return query(windows[-1])
 
 

@@ -15,7 +15,7 @@ from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
-from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
+from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id, match_objects
 from django_dhara.search.language import TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
@@ -29,6 +29,13 @@ TIMEOUT_SECONDS = 1.0
 #: The allowed clock skew for the timestamp in a task id. That timestamp comes from the clock of the process that
 #: enqueued the task.
 CLOCK_TOLERANCE = timedelta(minutes=10)
+
+#: Disables sorting, because the index already returns the rows in order. With missing or stale statistics, the planner
+#: may wrongly expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. In either case
+#: it would read and sort all rows instead of using the index order. It also has no statistics on objects, and expects
+#: so many tasks for each that it would scan the table. Where a sort is needed anyway, its inflated cost would trigger
+#: JIT compilation, which takes longer than the query.
+USE_INDEXES = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off"}
 
 Key = Literal["id", "finished_at"]
 
@@ -78,6 +85,7 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
     return (
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
+        or _source_by_object(search, tasks)
         or _source_by_state(search, tasks, alias, now, by_id=by_id)
         or Source((_filter_by_id_range(search, tasks, now),))
     )
@@ -135,6 +143,12 @@ def _source_by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
     return Source((children.order_by("parent_id", "id"),), gathered=True)
 
 
+def _source_by_object(search: Search, tasks: TaskQuerySet) -> Source | None:
+    terms = search.of("object")
+    source = _source_if_small((tasks.filter(match_objects(*terms[0].texts)),)) if terms else None
+    return source and replace(source, of_states=False)
+
+
 def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *, by_id: bool) -> Source | None:
     states = _possible_states(search)
     if states == {State.RUNNING}:
@@ -174,12 +188,9 @@ def _possible_states(search: Search) -> set[State]:
 
 
 def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
-    """Return a source that is read in full, or None if there are too many rows for that.
-
-    `enable_sort` is turned off so that the planner reads the index instead of sorting.
-    """
+    """Return a source that is read in full, or None if there are too many rows for that."""
     try:
-        with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off", jit="off"):
+        with time_limit(parts[0].db, TIMEOUT_SECONDS, **USE_INDEXES):
             if any(part.values("id")[MAX_SMALL_SOURCE_ROWS : MAX_SMALL_SOURCE_ROWS + 1] for part in parts):
                 return None
     except TooSlow:

@@ -6,6 +6,8 @@ metrics take every fact and threshold that they share from this package.
     record.py           counts each worker's runs and saves them by minute
     rollup.py           merges old rows into 15-minute rows, and later into two-hour rows
     histogram.py        histograms of durations, and their percentiles
+    tally.py            the sums of a number of runs
+    summaries.py        stores the sums of each past period of two hours
     aggregates.py       run statistics for a period
     current.py          the current state of tasks, workers and snapshots
     rules.py            the thresholds for queues, failing functions and leases

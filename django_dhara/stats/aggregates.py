@@ -6,9 +6,9 @@ so the number of rows read does not grow with the number of tasks.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -16,9 +16,10 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.database.times import to_utc
-from django_dhara.stats.histogram import percentile
+from django_dhara.stats import summaries
 from django_dhara.stats.record import COUNTED
 from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
+from django_dhara.stats.tally import Tally as Tally  # noqa: PLC0414 - it is also imported from here
 
 #: The timeout, in seconds, for each statement that reads statistics.
 LIMIT_SECONDS = 0.9
@@ -45,63 +46,6 @@ RANGES = {
 }
 
 GroupBy = Literal["queue", "function", "worker"]
-
-
-@dataclass(slots=True)
-class Tally:
-    """Statistics about runs: a count for each outcome in `COUNTED`, and histograms of run times and wait times."""
-
-    counts: Counter[str] = field(default_factory=Counter)
-    run_seconds: float = 0.0
-    wait_seconds: float = 0.0
-    run: Counter[int] = field(default_factory=Counter)
-    wait: Counter[int] = field(default_factory=Counter)
-    #: The approximate time of the first failure. It is the start of the period for a one-minute row, and the end of the
-    #: period for a 15-minute or two-hour row.
-    failing_since: datetime | None = None
-
-    @property
-    def completed(self) -> int:
-        return self.counts["completed"]
-
-    @property
-    def failed(self) -> int:
-        """The number of runs that raised an error, timed out or were lost."""
-        return self.counts["failed"] + self.counts["lost"]
-
-    @property
-    def runs(self) -> int:
-        """The number of finished runs, whatever their outcome.
-
-        A task that was returned to the queue without running is counted only if it was canceled at that point.
-        """
-        other_runs = sum(self.counts[name] for name in ("canceled", "snoozed", "interrupted"))
-        return self.completed + self.failed + other_runs
-
-    @property
-    def failure_share(self) -> float:
-        """The failed runs as a fraction (0 to 1) of the runs that succeeded or failed."""
-        return self.failed / max(self.completed + self.failed, 1)
-
-    def run_time(self, share: float) -> float | None:
-        """Return a percentile of the run time, in seconds. `share` is the percentile as a fraction, such as 0.95."""
-        return percentile(self.run, share)
-
-    def latency(self, share: float) -> float | None:
-        """Return a percentile of the time, in seconds, that due tasks waited to be claimed.
-
-        `share` is the percentile as a fraction, such as 0.95.
-        """
-        return percentile(self.wait, share)
-
-    def add(self, other: Tally) -> None:
-        for target, source in ((self.counts, other.counts), (self.run, other.run), (self.wait, other.wait)):
-            for key, count in source.items():  # Counter.update() takes 50% longer
-                target[key] += count  # type: ignore[index]
-        self.run_seconds += other.run_seconds
-        self.wait_seconds += other.wait_seconds
-        times = [time for time in (self.failing_since, other.failing_since) if time]
-        self.failing_since = min(times, default=None)
 
 
 class Point(NamedTuple):
@@ -169,14 +113,30 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     """
     with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+        if window.has_summaries and backend is None:
+            stored = summaries.read(execute, window.since, range_.step)
+            window.parameters.update(gap_start=stored.start, gap_end=stored.end)
+        else:
+            stored = summaries.Sums(window.since, window.since, {}, {})
         points, pairs, workers = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
+    for pair, tally in stored.pairs.items():
+        pairs.setdefault(pair, Tally()).add(tally)
     return History(
         range_,
         window.ends,
-        window.points({start: tally for (start,), tally in points.items()}),
+        window.points(stored.points | {start: tally for (start,), tally in points.items()}),
         dict(sorted(pairs.items())),
         {worker: tally for (worker,), tally in workers.items() if worker},
     )
+
+
+def summarize_period(execute: Execute) -> bool:
+    """Store the summary of one period that lacks it, and return whether there was such a period."""
+    window = _Window.now(execute, RANGES["24h"], dict.fromkeys(("backend", "queue", "function", "worker")))
+    if start := summaries.find_missing(execute) if window.has_summaries else None:
+        window.parameters.update(since=start, gap_start=start + summaries.PERIOD, gap_end="infinity")
+        summaries.store(execute, start, *_read_tallies(execute, window, (("point",), ("queue", "function"))))
+    return start is not None
 
 
 def series(
@@ -249,15 +209,18 @@ class _Window(NamedTuple):
     ends: datetime
     parameters: dict[str, Any]
     has_quarters: bool
+    has_summaries: bool
 
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, step_start]] = execute(_NOW, {"step": step})
+        [[now, step_start, has_table]] = execute(_NOW, {"step": step})
         since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
         has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
-        return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
+        # The rows between `gap_start` and `gap_end` are not read.
+        parameters = {**only, "step": step, "since": since, "gap_start": since, "gap_end": since}
+        return cls(range_, since, now, parameters, has_quarters, has_quarters and has_table)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
@@ -274,19 +237,22 @@ class _Window(NamedTuple):
         return f"{_MINUTES} UNION ALL {_QUARTERS}" if self.has_quarters else _MINUTES
 
 
-_NOW = f"/* dhara:stats_now */ SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN})"
+_NOW = f"""/* dhara:stats_now */
+SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN}),
+       to_regclass('dhara_summary') IS NOT NULL"""
+_PERIOD = "{0} >= %(since)s AND ({0} < %(gap_start)s::timestamptz OR {0} >= %(gap_end)s::timestamptz)"
 
 _FILTER = """(%(backend)s::text IS NULL OR backend = %(backend)s) AND (%(queue)s::text IS NULL OR queue = %(queue)s)
       AND (%(function)s::text IS NULL OR function = %(function)s)"""
 _COLUMNS = f"backend, queue, function, run_seconds, wait_seconds, run_histogram, wait_histogram, {', '.join(COUNTED)}"
 _MINUTES = f"""
     SELECT date_bin(%(step)s, minute, {ORIGIN}) AS point, minute AS known, worker_id, {_COLUMNS} FROM dhara_minute
-    WHERE minute >= %(since)s AND {_FILTER} AND (%(worker)s::uuid IS NULL OR worker_id = %(worker)s)"""
+    WHERE {_PERIOD.format("minute")} AND {_FILTER} AND (%(worker)s::uuid IS NULL OR worker_id = %(worker)s)"""
 _QUARTERS = f"""
     SELECT date_bin(%(step)s, start, {ORIGIN}) AS point,
            start + CASE WHEN start < statement_timestamp() - interval '{QUARTERS_RETENTION}' THEN interval '{HOURS}'
                         ELSE interval '15 minutes' END AS known, NULL AS worker_id, {_COLUMNS} FROM dhara_quarter
-    WHERE start >= %(since)s AND {_FILTER}"""
+    WHERE {_PERIOD.format("start")} AND {_FILTER}"""
 
 _COUNTS = f"""/* dhara:stats_counts */
 SELECT {{grouping}}, {{columns}}, sum(run_seconds), sum(wait_seconds), min(known) FILTER (WHERE failed + lost > 0),

@@ -36,6 +36,8 @@ class AttentionItem:
     function: str = ""
     #: The number of tasks, runs or workers. For a queue, the count is capped.
     number: int = 0
+    #: Tells apart items whose other fields are equal: a worker, a limit, a topic or the holder of a snapshot.
+    subject: str = ""
 
 
 def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:

@@ -40,6 +40,8 @@ class Overview:
     #: The names of the sections that took too long to load.
     slow: list[str] = field(default_factory=list)
     held: list[HeldSummary] | None = None
+    #: The data in which `attention` was found.
+    facts: Facts | None = None
 
     @property
     def alive(self) -> list[WorkerInfo]:
@@ -81,7 +83,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
         recent_history = load_section(data.slow, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
     current_state = (data.standing, data.waiting, data.workers)
     facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent_history, data.agenda, data.held)
-    data.attention = problems.find_attention_items(facts)
+    data.facts, data.attention = facts, problems.find_attention_items(facts)
     return data
 
 

@@ -6,7 +6,7 @@ This module runs no queries. It uses the data that `aggregates`, `current`, `sch
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Literal, NamedTuple
@@ -52,7 +52,27 @@ class Facts:
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
     """Return the problems that need attention, most severe first."""
     all_items: list[AttentionItem] = []
-    checks = (
+    for check in _checks():
+        items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
+        all_items.extend(truncate_items(items))
+    return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
+
+
+def find_each_problem(facts: Facts) -> Iterator[AttentionItem]:
+    """Yield all problems, without leaving any out. Each missing worker and each function with dead tasks is one."""
+    for check in _checks():
+        if check not in (_check_dead_tasks, _check_missing_workers):
+            yield from check(facts)
+    is_capped = sum(group.number for group in facts.died or ()) >= DEPTH_LIMIT
+    for group in facts.died or ():
+        yield from _check_dead_tasks(replace(facts, died=[group]), is_capped=is_capped)
+    for worker in facts.workers or ():
+        for item in _check_missing_workers(replace(facts, workers=[worker])):
+            yield replace(item, subject=str(worker.id))
+
+
+def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
+    return (
         _check_queues,
         _check_current_failures,
         _check_past_failures,
@@ -65,10 +85,6 @@ def find_attention_items(facts: Facts) -> list[AttentionItem]:
         _check_retries,
         _check_unsubscribed_topics,
     )
-    for check in checks:
-        items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
-        all_items.extend(truncate_items(items))
-    return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
 
 
 _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
@@ -164,7 +180,7 @@ def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
         for problem in held_problems.find_held_problems(summary, facts.now, is_served):
             level, sentence = levels.get(problem.reason, "warning"), held_problems.describe_problem(problem)
             depth, fields = problem.depth, (problem.backend, problem.queue, problem.function)
-            yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number)
+            yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number, problem.limit)
 
 
 class _Failure(NamedTuple):
@@ -229,11 +245,12 @@ def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionIt
     return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
 
 
-def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
+def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[AttentionItem]:
     if not facts.died:
         return
     number = sum(group.number for group in facts.died)
-    suffix = "+" if number >= DEPTH_LIMIT else ""
+    limit = number if is_capped else DEPTH_LIMIT
+    suffix = "+" if number >= limit else ""
     function_list = _join_names(
         [f"{isolate_name(group.function)} {format_number(group.number)}{suffix}" for group in facts.died]
     )
@@ -242,7 +259,7 @@ def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
         "%(number)s tasks died in %(range)s and are still dead: %(named)s.",
         number,
     ) % {
-        "number": format_capped_count(number, DEPTH_LIMIT),
+        "number": format_capped_count(number, limit),
         "range": describe_range(facts.range),
         "named": function_list,
     }
@@ -311,7 +328,8 @@ def _check_snapshots(facts: Facts) -> Iterator[AttentionItem]:
         message = _(
             "%(what)s holds an old snapshot. Until it ends, dead rows cannot be removed, and claims get slower."
         )
-        yield AttentionItem("snapshot", "warning", message % {"what": holder_label}, holder.since)
+        subject = f"{holder.kind} {holder.pid if holder.kind == 'session' else holder.name}"
+        yield AttentionItem("snapshot", "warning", message % {"what": holder_label}, holder.since, subject=subject)
 
 
 def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
@@ -366,7 +384,8 @@ def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[st
     }
     kind: Any = "schedule_skipping" if seen.lacks_row else f"schedule_{seen.reason}"
     level: Level = "harm" if is_late else "warning"
-    return AttentionItem(kind, level, message, seen.since, seen.backend, function=seen.function, number=seen.number)
+    subject = reason if seen.lacks_row else ""
+    return AttentionItem(kind, level, message, seen.since, seen.backend, "", seen.function, seen.number, subject)
 
 
 _SCHEDULE_MESSAGES: dict[str, Callable[[int], str]] = {
@@ -413,6 +432,7 @@ def _check_unsubscribed_topics(facts: Facts) -> Iterator[AttentionItem]:
             message % {"topic": isolate_name(activity.topic)},
             activity.published_at,
             activity.backend,
+            subject=activity.topic,
         )
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
-from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding import objects, payload, rare_options
 from django_dhara.errors import add_note
 from django_dhara.states import State
 from django_dhara.tasks.after import MARK, After
@@ -113,6 +113,8 @@ class RowBuilder:
         """
         task = self._task
         row = Row(task, encoded, new_task_id(task.backend), *self._fields)
+        if encoded.types and (names := objects.list_objects(encoded)):
+            row.metadata = rare_options.with_options(row.metadata, {rare_options.OBJECTS: names})
         if self._has_conditions and isinstance(task, Task):
             _add_conditions(row, task, input_ids)
             if task.limits:

@@ -495,8 +495,25 @@ ARGUMENTS_HIDDEN = Event(
     'The arguments of %(function)s are hidden: the DHARA["REDACT"] hook failed with %(reason)s',
     _redaction,
 )
+OBJECTS_NOT_READ = Event(
+    "objects.not_read", WARNING, "A page of the admin does not name objects of %(model)s: %(error_class)s", _redaction
+)
 ARGUMENTS_NOT_READ = Event(
     "arguments.not_read", WARNING, "A page of the admin shows no arguments, because reading them failed", _redaction
+)
+
+# --------------------------------------------------------------------------------------------------------------- alerts
+
+_alerts = logging.getLogger("django_dhara.alerts")
+
+ALERT_SENT = Event("alert.sent", INFO, "Sent an alert by %(channel)s: %(began)d begun, %(ended)d ended", _alerts)
+ALERT_FAILED = Event("alert.failed", WARNING, "Alerts (%(channel)s) will be tried again: %(reason)s", _alerts)
+ALERT_DROPPED = Event("alert.dropped", ERROR, "Dropped %(count)d alert(s) that were not delivered in a day", _alerts)
+ALERT_CHECK_SLOW = Event(
+    "alert.check_slow",
+    WARNING,
+    "Alerts may be missing, because reading these parts of database %(database)s took too long: %(parts)s",
+    _alerts,
 )
 
 # ---------------------------------------------------------------------------------------------------------------- email

@@ -38,6 +38,14 @@ def dhara_overview(context: Any) -> dict[str, Any]:
     return page.overview_context(context["request"])
 
 
+@register.inclusion_tag("admin/dhara/row_picker.html", takes_context=True)
+def dhara_row_picker(context: Any, field: Any) -> dict[str, Any]:
+    """Let the user choose the row for a form field that takes a model instance."""
+    from django_dhara.admin import objects
+
+    return objects.picker_context(context.request, context["dhara_site"], field)
+
+
 # These two remain for projects that have copied an earlier version of app_index.html.
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding import payload, private, rare_options
 from django_dhara.states import ERASED, FINAL, Completed, State, StepKind, StepState
 from django_dhara.testing import graph
 
@@ -47,8 +47,10 @@ def _parts_have_ended(entry: Entry) -> bool:
 
 def _erase(entry: Entry) -> None:
     entry.reason = None if entry.outcome == Completed("null") else ERASED
-    entry.args, entry.kwargs, entry.payload_hash, entry.progress = [], {}, None, None
-    entry.outcome, entry.is_erased = Completed("null"), True
+    metadata = getattr(entry.task, "metadata", None) or {}
+    if not (metadata.get(private.KEEPS_ARGUMENTS) is True and entry.claim.function.startswith(private.MAIL_TASKS)):
+        entry.args, entry.kwargs, entry.is_erased = [], {}, True
+    entry.payload_hash, entry.progress, entry.outcome = None, None, Completed("null")
     entry.steps.clear()
     entry.history = [(error_class, "", worker) for error_class, _, worker in entry.history]
     entry.claim = replace(entry.claim, payload=rare_options.ERASED_PAYLOAD, checkpoint=None, history=None, line=None)

@@ -1,6 +1,6 @@
 from django.contrib import admin, messages
 
-from django_dhara.admin import task_action
+from django_dhara.admin import task_action, tasks_link
 from django_dhara.compat import TaskResultDoesNotExist
 from example_project.shop import wholesale
 from example_project.shop.models import Order, Product, Receipt
@@ -24,7 +24,7 @@ class ToLookAt(admin.ModelAdmin):
 
 @admin.register(Product)
 class ProductAdmin(ToLookAt):
-    list_display = ("name", "price", "reordered")
+    list_display = ("name", "price", "reordered", tasks_link)
     actions = (task_action(reorder, kwargs={"pieces": 10}, permissions=["reorder"]),)
 
     def has_reorder_permission(self, request):
@@ -33,7 +33,7 @@ class ProductAdmin(ToLookAt):
 
 @admin.register(Order)
 class OrderAdmin(ToLookAt):
-    list_display = ("id", "placed_at", "quantity", "product", "total", "customer")
+    list_display = ("id", "placed_at", "quantity", "product", "total", "customer", tasks_link)
     list_select_related = ("product",)
     actions = ("approve", "reject")
 

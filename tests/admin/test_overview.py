@@ -152,7 +152,7 @@ def test_the_charts_have_their_values_as_a_table(client, afternoon):
     titles = [unescape(title) for title in re.findall(r"<title>(.*?)</title></rect>", body)]
     assert len(titles) == 183
     assert re.fullmatch(r"\d\d:\d\d · \d+ done · \d+ failed( · \d+ dead)?", titles[30])
-    assert re.fullmatch(r"\d\d:\d\d · p50 \d+ ms · p95 \d+ ms · p99 \d+ ms", titles[61 + 10])
+    assert re.fullmatch(r"\d\d:\d\d · p50 \d+ ms · p95 \d+ ms", titles[61 + 10])
 
 
 def test_the_overview_makes_few_queries_and_none_without_a_limit(client, afternoon):

@@ -1,10 +1,12 @@
 """Durable tasks in the admin, in searches and in `waits_for()`."""
 
 import json
+import re
 from uuid import uuid4
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.utils import timezone
 from django.utils.html import escape
 
 from django_dhara import Context, search, stats, task
@@ -60,7 +62,7 @@ def test_a_real_task_is_followed_from_its_wait_to_its_called_task(client, django
     run_one()
     page = client.get(page_of(row))
     assert "Waiting for the tasks of the call “ship”, without a timeout." in shown(page)
-    assert page_of(Task.objects.get(function=echo.module_path)) in page.context["steps"][-1].calls[0][1]
+    assert page_of(Task.objects.get(function=echo.module_path)) in page.context["steps"][-1].calls[0].link
     boxes = client.get(button("flow", row)).context["boxes"]
     assert [(box["short"], box["after"], box["added_by"]) for box in boxes] == [("approve", [], []), ("echo", [], [1])]
 
@@ -70,7 +72,7 @@ def test_a_real_task_is_followed_from_its_wait_to_its_called_task(client, django
     [
         ("MESSAGE", None, "Waiting for the message “x”, without a timeout.", "the message “x”"),
         ("MESSAGE", DAY, "Waiting for the message “x”. The wait times out in 1 d (", "the message “x”, for up to 1 d"),
-        ("SLEEP", DAY, "Waiting for the end of the sleep “x”: in 1 d (", "the end of the sleep “x”, in 1 d"),
+        ("SLEEP", DAY, "UTC (in 1 d).", "the end of the sleep “x”, in 1 d"),
     ],
 )
 @pytest.mark.parametrize("columns", [{}, {"state": "HELD", "line": "pdf\n"}])
@@ -79,7 +81,7 @@ def test_a_task_says_what_it_waits_for_and_until_when(client, kind, timeout, sta
     assert status in shown(client.get(page_of(row)))
     assert status in shown(client.get(button("live", row)))
     assert waits_for(row) == short
-    assert "waits at x" in shown(client.get(LIST))
+    assert ("until 20" if kind == "SLEEP" else "waits at x") in shown(client.get(LIST))
     assert found("is:waiting") == found("waits:x") == {row.id}
 
 
@@ -296,3 +298,25 @@ def test_rows_that_have_failed_are_not_shown_as_in_progress(client):
         True,
         False,
     )
+
+
+def test_a_sleeping_task_says_until_when_and_counts_no_attempts(db):
+    task, client = a_waiting_task("cooling-off", "SLEEP", DAY), a_client("view_task")
+    until = f"{timezone.localtime(Step.objects.get().deadline):%Y-%m-%d %H:%M}"
+    page, listed = shown(client.get(page_of(task))), shown(client.get(LIST))
+    assert f"Sleeping until {until}" in page
+    assert re.search(f"Sleeping .* until {until}", listed)
+    assert "0/5" not in page + listed
+
+
+def test_steps_waits_and_called_tasks_are_bars_on_one_axis(db):
+    task = a_task("COMPLETED")
+    called = a_task("COMPLETED", started_at=ago(400), finished_at=ago(100))
+    a_step(task, "charge", age=1000, ended_at=ago(750))
+    a_step(task, "instant", age=750, ended_at=ago(750))
+    a_step(task, "check", "CALL", age=500, ended_at=ago(0), tasks=f'["{called.id}"]')
+    bars = re.findall(
+        r'<rect class="(.*?)" x="(.*?)%" y="4" width="(.*?)%"', a_client("view_task").get(page_of(task)).text
+    )
+    rounded = [(look, round(float(left)), round(float(width))) for look, left, width in bars]
+    assert rounded == [("", 0, 25), ("", 25, 1), ("dhara-idle", 50, 50), ("", 60, 30)]

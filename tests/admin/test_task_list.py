@@ -34,6 +34,7 @@ from tests.support.admin import (
 )
 from tests.support.rows import WORKER, a_task, ago, ahead, an_attempt, everything, fresh, row
 from tests.support.search import put
+from tests.support.waits import a_step
 
 RIGHTS = (*ALL, "move_task", "snooze_task", "delete_task")
 VERBS = {
@@ -103,7 +104,7 @@ def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     [
         (State.PENDING, {"run_at": ahead(330)}, "runs in 5 min"),
         (State.PENDING, {"run_at": ago(300)}, "due 5 min ago"),
-        (State.RUNNING, {"attempted_at": ago(130)}, "for 2 min"),
+        (State.RUNNING, {"attempted_at": ago(130)}, "started 2 min ago"),
         (State.COMPLETED, {"finished_at": ago(90)}, "ended 1 min ago"),
     ],
 )
@@ -736,3 +737,38 @@ def test_moving_tasks_to_an_unserved_queue_gives_a_warning(client):
     assert messages(client.post(LIST, {**form, "argument": "mail"}, follow=True)) == ["1 task moved."]
     everything = {**form, "select_across": "1", "argument": "mial"}
     assert messages(client.post(LIST, everything, follow=True)) == [warning]
+
+
+def test_the_tabs_count_each_state_unless_the_list_is_narrowed(db):
+    for count, state in enumerate(State, 1):
+        for _ in range(count):
+            a_task(state)
+    a_task(lost=1), a_task(State.HELD, awaits="succeeded")
+    client = a_client("view_task")
+    counts = dict(zip(State, range(1, 7), strict=True))
+    expected = " ".join(f"{state.label} {count + (state in ('PENDING', 'HELD'))}" for state, count in counts.items())
+    assert expected in shown(client.get(LIST))
+    assert expected in shown(client.get(f"{LIST}?q=state:dead"))
+    assert " ".join(str(state.label) for state in State) in shown(client.get(f"{LIST}?q=queue:default"))
+
+
+@pytest.mark.parametrize("state", State)
+def test_a_row_has_the_button_that_fits_its_state_and_it_leads_back_to_the_list(db, state):
+    task, client, address = a_task(state), a_client(*RIGHTS), f"{LIST}?q=queue%3Adefault"
+    verb = {"DEAD": "retry", "CANCELED": "retry", "COMPLETED": None}.get(state, "cancel")
+    assert "formaction" not in a_client("view_task").get(address).text
+    page = client.get(address).text
+    assert re.findall('formaction="(.*?)"', page) == ([button(verb, task)] if verb else [])
+    if verb:
+        assert f'name="back" value="{address}"' in page
+        assert client.post(button(verb, task), {"back": address}).url == address
+        assert fresh(task).state != state or fresh(task).cancel_requested_at
+
+
+def test_the_duration_is_that_of_the_last_run_or_of_all_runs_of_a_durable_task(db):
+    times = {"started_at": ago(50), "attempted_at": ago(30)}
+    tasks = [a_task(state, **times, finished_at=ago(10)) for state in ("COMPLETED", "DEAD", "CANCELED", "COMPLETED")]
+    tasks += [a_task("RUNNING", started_at=ago(7200), attempted_at=ago(7200)), a_task(failures=1, **times)]
+    a_step(tasks[3], "charge")
+    durations = {each.id: each.duration for each in a_client("view_task").get(LIST).context["cl"].rows}
+    assert [durations[task.id] for task in tasks] == ["20 s", "20 s", "", "40 s", "2.0 h", ""]

@@ -419,3 +419,24 @@ def test_task_endpoints_require_the_view_task_permission(db):
 def test_a_get_request_does_not_ask_for_a_stack(client):
     task = a_task(State.RUNNING)
     assert is_not_pressed(client, address("stack", task), address("change", task))
+
+
+@pytest.mark.parametrize(
+    ("ages", "columns", "is_shown"),
+    [
+        ([20, 15, 10], {}, True),
+        ([9000, 8000, 7000, 20, 15, 10], {}, True),
+        ([90, 15, 10], {}, False),
+        ([20, 15, 10], {"max_attempts": 5}, False),
+        ([10], {"max_attempts": 1, "failures": 1}, False),
+    ],
+    ids=["quick", "after a manual retry", "slow", "discarded", "at most once"],
+)
+def test_a_task_that_used_up_its_attempts_within_a_minute_shows_how_to_retry_for_longer(
+    viewer, ages, columns, is_shown
+):
+    task = a_task(State.DEAD, **{"max_attempts": 3, "failures": 3, **columns})
+    for age in ages:
+        an_attempt(task, started_at=ago(age), ended_at=ago(age - 1))
+    page = shown(viewer.get(page_of(task)))
+    assert ("All 3 attempts failed within 11 s" in page, "backoff=exponential(" in page) == (is_shown, is_shown)

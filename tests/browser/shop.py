@@ -42,7 +42,14 @@ def shop(transactional_db):
     Worker.objects.create(name="box6-9", host="box6", pid=9, stopped_at=ago(3600), started_at=ago(90_000), **values)
     for number in range(12):
         second = 55 + 66 * number
-        a_sale(second, State.COMPLETED, function=RECEIPT, queue="email", finished_at=ago(second - 2))
+        a_sale(
+            second,
+            State.COMPLETED,
+            function=RECEIPT,
+            queue="email",
+            attempted_at=ago(second - 1),
+            finished_at=ago(second - 1.2 - second % 7 / 10),
+        )
     report = "shop.reports.tasks.rebuild_the_monthly_report_of_every_region"
     a_sale(1400, State.CANCELED, function=report, queue="reports")
     a_sale(12, function=RECEIPT, queue="email", priority=10)

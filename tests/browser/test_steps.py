@@ -18,7 +18,9 @@ def an_order():
     a_worker()
     times = {"enqueued_at": ago(7500), "started_at": ago(7499)}
     task = a_waiting_task("approval", timeout=2 * 86_400, function="shop.tasks.fulfill", snoozed=4, **times)
-    called = a_task("COMPLETED", function="shop.tasks.check_fraud", parent_id=task.id)
+    called = a_task(
+        "COMPLETED", function="shop.tasks.check_fraud", parent_id=task.id, started_at=ago(7205), finished_at=ago(7196)
+    )
     Link.objects.create(owner_id=task.id, upstream_id=called.id, kind="CALL", status=3)
     payment = {"event": "payment.succeeded", "amount": "1249.00", "currency": "EUR", "fee": "0.30", "method": "card"}
     a_step(task, "charge", age=7499, value='"ch_3PqK8v2eZvKYlo2C"')

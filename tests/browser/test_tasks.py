@@ -11,7 +11,9 @@ from django_dhara.models import BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse
 from django_dhara.states import State
+from example_project.shop.models import Product
 from tests.support.browser import LOOKS, NARROW, WIDE
+from tests.support.polling import until
 from tests.support.rows import a_task, ago, an_attempt, fresh
 
 pytestmark = pytest.mark.browser
@@ -101,6 +103,7 @@ def test_in_a_narrow_window_a_queue_has_the_width_that_its_name_needs(browse, sh
 def test_the_action_bar_stays_visible_in_a_long_list(browse, dead):
     with browse() as page:
         page.goto(LIST)
+        page.check("input.dhara-select >> nth=0")
         box = page.locator(".dhara-action-bar").bounding_box()
         assert box["y"] + box["height"] <= WIDE["height"]
 
@@ -113,8 +116,8 @@ def test_the_keyboard_alone_searches_selects_and_snoozes(browse, shop, picture, 
         page.keyboard.press("Enter")
         page.wait_for_selector(".dhara-chips >> text=state:pending")
         page.focus("input.dhara-select >> nth=0")
-        assert page.locator(".dhara-keys").is_visible()
         page.keyboard.press("Space")
+        assert page.locator(".dhara-keys").is_visible()
         page.keyboard.press("Enter")
         assert page.evaluate("document.activeElement.name") == "action"
         page.keyboard.type("Snooze")
@@ -160,6 +163,7 @@ def test_all_that_match_are_retried_while_the_page_is_open(browse, dead, picture
     where = f"{'wide' if size is WIDE else 'narrow'}-{scheme}"
     with browse(size, scheme) as page:
         page.goto(LIST + "?q=state:dead")
+        page.check("input.dhara-select >> nth=0")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
         page.click(".dhara-action-bar button")
@@ -186,6 +190,7 @@ def test_a_bulk_change_is_stopped_by_its_button(browse, dead, steps_of):
     steps_of(1)
     with browse() as page:
         page.goto(LIST + "?q=state:dead")
+        page.check("input.dhara-select >> nth=0")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
         page.click(".dhara-action-bar button")
@@ -232,6 +237,7 @@ def test_a_bulk_change_works_without_javascript(browse, dead):
         page.route(re.compile(r"/dhara/.*\.js"), lambda route: route.abort("aborted"))
         page.context.on("requestfailed", lambda request: None)
         page.goto(LIST + "?q=state:dead")
+        page.check("input.dhara-select >> nth=0")
         page.check("input[name=select_across]")
         page.select_option("select[name=action]", "retry")
         page.click(".dhara-action-bar button")
@@ -302,3 +308,57 @@ def test_the_docs_have_their_pictures_of_tasks(browse, shop, picture):
         page.route("**/step/", lambda route: None)
         page.goto(f"/admin/dhara/bulkchange/{change.pk}/change/")
         picture(page, "bulk-change")
+
+
+def test_twelve_rows_fit_and_the_sidebar_replaces_the_tabs(browse, shop, picture):
+    with browse() as page:
+        page.goto(LIST)
+        picture(page, "list-window", whole=False)
+        twelfth = page.locator("#result_list tbody tr").nth(11).bounding_box()
+        assert twelfth["y"] + twelfth["height"] <= WIDE["height"] == 900
+        assert (page.is_visible(".dhara-action-bar"), page.is_visible(".dhara-nav")) == (False, False)
+        page.locator(".dhara-select").first.check()
+        assert page.is_visible(".dhara-action-bar")
+        for address, entry in [(LIST, "Tasks"), (f"{LIST}dead/", "Dead letters"), ("/admin/dhara/", "Overview")]:
+            page.goto(address)
+            assert page.locator("#nav-sidebar .current-model [aria-current]").all_inner_texts() == [entry]
+            assert page.locator("#nav-sidebar .current-model").count() == 1
+        page.click("#toggle-nav-sidebar")
+        assert page.is_visible(".dhara-nav")
+
+
+def test_a_row_is_retried_with_its_button_and_the_list_refreshes_on_request(browse, transactional_db):
+    task = a_task(State.DEAD)
+    with browse() as page:
+        page.clock.install()
+        page.goto(f"{LIST}?q=queue:default")
+        page.get_by_role("button", name="Retry", exact=True).click()
+        page.wait_for_selector(".messagelist")
+        assert (fresh(task).state, page.url.endswith("?q=queue:default")) == ("PENDING", True)
+        assert page.inner_text(".dhara-said") == "Not refreshing"
+        page.get_by_role("button", name="Start refreshing").click()
+        a_task()
+        until(lambda: page.clock.run_for(5000) or page.locator("#result_list tbody tr").count() == 2)
+
+
+@pytest.mark.parametrize(("size", "scheme"), LOOKS)
+def test_a_row_is_chosen_for_a_model_argument(browse, transactional_db, picture, accessible, size, scheme):
+    tea = Product.objects.create(name="Green tea", price=1)
+    with browse(size, scheme) as page:
+        page.goto(f"{LIST}run/?function=example_project.shop.tasks.reorder")
+        with page.expect_popup() as opened:
+            page.get_by_role("link", name="Choose…").click()
+        opened.value.get_by_role("link", name="Green tea").click()
+        until(lambda: page.input_value("#id_argument-product") == str(tea.pk))
+        page.fill("#id_argument-pieces", "3")
+        picture(page, f"picker-{scheme}")
+        accessible(page)
+        page.get_by_role("button", name="Run", exact=True).click()
+        picture(page, f"object-{scheme}")
+        accessible(page)
+        page.locator("#dhara-arguments").get_by_role("link", name="Green tea").click()
+        page.goto("/admin/shop/product/")
+        page.get_by_role("link", name="Show tasks").click()
+        picture(page, f"object-tasks-{scheme}")
+        accessible(page)
+        assert "Green tea" in page.inner_text("#result_list tbody tr")

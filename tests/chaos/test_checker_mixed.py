@@ -11,6 +11,7 @@ from django_dhara.states import EXPIRED, NOT_NEEDED
 from tests.chaos.mixed import catalog, verdict
 from tests.chaos.mixed.audit import Note, Version
 from tests.chaos.mixed.capabilities import (
+    alerts,
     arguments,
     basics,
     bursts,
@@ -485,6 +486,12 @@ def a_running_task_is_said_to_be_canceled(s, wrong):
 @breaks(operations.a_canceled_run_is_the_last)
 def a_canceled_run_is_retried(s, wrong):
     s.add("a").start("a").change("a", cancel_requested_at=s.t).end("a", "PENDING" if wrong else "CANCELED", "Planned")
+
+
+@breaks(alerts.alerts_and_all_clears_alternate)
+def a_problem_is_announced_twice(s, wrong):
+    for began_at, ended_at in ((1, None), (1, None if wrong else 2), (3, None)):
+        s.event("alert", key="k", began_at=began_at, ended_at=ended_at)
 
 
 @breaks(pauses.nothing_starts_during_a_pause)

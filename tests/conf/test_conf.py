@@ -76,8 +76,8 @@ def test_text_options_accept_only_strings(name):
 
 
 def test_each_kind_of_option_is_in_the_tables_above():
-    lists = ("hooks", "routes", "unchecked_functions")
-    assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, *CHOICES, *lists]) == sorted(conf.OPTIONS)
+    others = ("hooks", "routes", "unchecked_functions", "heartbeat_url")  # tests/alerts has the last one
+    assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, *CHOICES, *others]) == sorted(conf.OPTIONS)
 
 
 def test_flags_win_over_the_environment_over_options_over_defaults():

@@ -11,8 +11,10 @@ from django_dhara import signals
 from django_dhara.admin.schedule_pages.schedule_data import schedulable_functions
 from django_dhara.contrib.celery.app.control import _describe_task
 from django_dhara.contrib.sentry import arguments, listener
+from django_dhara.database import sql
 from django_dhara.mail.tasks import send_email, send_error_report
 from django_dhara.models import Task as Row
+from django_dhara.pruning.retention import erase_all
 from tests.support.admin import LIST, a_client, group_of, page_of
 from tests.support.api import Api, a_secret, problem
 from tests.support.mail import run_once, send
@@ -83,3 +85,15 @@ def test_only_the_email_backend_can_enqueue_a_message(db, task):
     assert task.module_path not in schedulable_functions()
     task.enqueue(**call["payload"])
     assert run_once().state == "DEAD"
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_keep_summary_keeps_the_recipients_and_the_subject_but_not_the_content(smtp, configure, keeps):
+    configure(keep_summary=keeps)
+    send(subject="Your password")
+    row, client = run_once(), a_client("view_task")
+    erase_all(sql.on("default"), "default")
+    assert erase_all(sql.on("default"), "default") == 0
+    assert Row.objects.get().payload.keys() == {"args", "kwargs"}
+    for address in (f"{LIST}?q=ann@example.com", page_of(row)):
+        assert ("Your password" in client.get(address).text) == keeps

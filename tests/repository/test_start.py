@@ -23,7 +23,8 @@ AT_START = {
     "flows": "inputs links operations tally wait",
     "mail": "checks options",
     "migrations": "",
-    "models": "bounds events flows limits logs records retention schedules statistics steps tasks unique workers",
+    "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
+    "workers",
     "tasks": "after arguments backends calls celery_checks celery_hints definition discovery instances options "
     "parameters registry routing shards static_types",
     "telemetry": "counters log_lines log_receivers optimizations tracing",

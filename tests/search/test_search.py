@@ -116,7 +116,7 @@ def test_a_search_that_is_too_long_is_refused(text):
 @pytest.mark.fast
 def test_every_field_has_an_example_that_is_understood():
     for name, field in FIELDS.items():
-        assert parse(field.example.replace("018f2c3a-…", str(UUID(int=1)))), name
+        assert parse(field.example.replace("018f2c3a-…", str(UUID(int=1))).replace("order:…", "order:1")), name
 
 
 words = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\x00"), min_size=1, max_size=12)

@@ -4,13 +4,14 @@ import asyncio
 import socket
 from email import message_from_bytes, policy
 
+import pytest
 from aiosmtpd.controller import Controller
 from django.core import mail
 
 from django_dhara.mail import EmailBackend
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
-from tests.support.mail_settings import HAS_MAILERS
+from tests.support.mail_settings import HAS_MAILERS, mail_settings
 
 
 class Server:
@@ -57,3 +58,30 @@ def run_once():
     Row.objects.update(run_at=Row.objects.get().enqueued_at)
     run_all()
     return Row.objects.get()
+
+
+@pytest.fixture(scope="module")
+def smtp_server():
+    server = Server()
+    server.controller.start()
+    yield server
+    server.controller.stop()
+
+
+@pytest.fixture
+def configure(smtp_server, settings):
+    """A function that changes the email settings; see `mail_settings`."""
+
+    def configure(*args, **options):
+        for name, value in mail_settings(smtp_server.port, *args, **options).items():
+            setattr(settings, name, value)
+
+    return configure
+
+
+@pytest.fixture
+def smtp(smtp_server, configure, db):
+    """The server to which queued mail is sent."""
+    smtp_server.replies, smtp_server.received, smtp_server.refused = {}, [], []
+    configure()
+    return smtp_server

@@ -52,9 +52,10 @@ DOCUMENTED_IMPORTS = r"""
     django\.contrib\.(admin\.exceptions|admin\.models|contenttypes\.models|postgres\.expressions|postgres\.fields)\.\w+
     django\.core\.(checks|exceptions|mail|signing)
     django\.core\.(cache|checks|exceptions|files|paginator|serializers\.json|signals|signing)\.\w+
-    django\.core\.mail\.(Email\w+|backends\.((base|smtp)\.\w+|console|locmem))
+    django\.core\.mail\.(Email\w+|get_connection|backends\.((base|smtp)\.\w+|console|locmem))
     django\.core\.management(\.base)?\.(BaseCommand|CommandError|call_command)
     django\.db(\.backends\.signals|\.models|\.models\.signals|\.transaction)?\.\w+
+    django\.urls\.get_script_prefix
     django\.db\.backends\.base\.schema\.BaseDatabaseSchemaEditor
     django\.db\.models\.(expressions\.\w+|fields\.json\.KT|functions\.\w+|lookups\.\w+)
     django\.(forms\.widgets|middleware\.csrf|template\.(defaultfilters|loader|response)|views\.decorators\.\w+)\.\w+

@@ -18,7 +18,7 @@ from django_dhara.admin.drawing.charts import HEIGHT, AxisLabel, Bar, Chart, Tim
 from django_dhara.humanize import format_number, format_rate, format_short_time
 from django_dhara.stats import History, Point, Tally
 
-PERCENTILES = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
+PERCENTILES = (("p50", 0.5), ("p95", 0.95))
 
 
 def build_charts(past: History) -> list[Chart]:
@@ -83,7 +83,7 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         percentile: next((latest_value for latest_value in reversed(values) if latest_value is not None), None)
         for percentile, values in lines.items()
     }
-    summary = _("%(title)s in the last interval: median %(p50)s, 95th percentile %(p95)s, 99th percentile %(p99)s.")
+    summary = _("%(title)s in the last interval: median %(p50)s, 95th percentile %(p95)s.")
     steps = zip(history.points, *lines.values(), strict=True)
     return Chart(
         name=key,
@@ -101,8 +101,9 @@ def _percentile_chart(key: str, title: str, note: str, history: History, get_per
         columns=charts.draw_tooltip_columns(
             _percentiles_tooltip(_step_label(point, history), durations) for point, *durations in steps
         ),
+        # The labels have no values. Those of the last interval would seem to contradict the cards.
         ends=charts.spread_labels(
-            AxisLabel(scale.place(latest_value), f"{percentile} {format_short_time(latest_value)}", percentile)
+            AxisLabel(scale.place(latest_value), percentile, percentile)
             for percentile, latest_value in latest_values.items()
             if latest_value
         ),

@@ -47,8 +47,6 @@ _LABELS = {
 #: The page's automatic refresh interval for each time range, in seconds.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT_RANGE = "1h"
-#: The percentiles that are shown on a card, below the median.
-_TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
 def overview_context(request: HttpRequest) -> dict[str, Any]:
@@ -222,8 +220,5 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
         _("Failed"), failure_rate, failed_text, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else ""
     )
     for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
-        detail = ", ".join(
-            f"{name} {format_short_time(get_percentile(fraction))}".replace(" ", NO_BREAK)
-            for name, fraction in _TAIL_PERCENTILES
-        )
+        detail = f"p95 {format_short_time(get_percentile(0.95))}".replace(" ", NO_BREAK)
         yield Card(label, format_short_time(get_percentile(0.5)), detail if total.runs else "", "")

@@ -122,16 +122,7 @@ def _function_table(history: History, links: Links) -> Table:
 
 
 def _stats_headers() -> tuple[str, ...]:
-    return (
-        _("Runs/min"),
-        _("Failed"),
-        _("Died"),
-        _("Latency p50"),
-        _("Latency p95"),
-        _("Run time p50"),
-        _("Run time p95"),
-        _("Run time p99"),
-    )
+    return _("Runs/min"), _("Failed"), _("Died"), _("Latency p95"), _("Run time p95")
 
 
 def _stats_cells(tally: Tally, history: History | None, errors_url: str) -> Iterator[Cell]:
@@ -139,11 +130,8 @@ def _stats_cells(tally: Tally, history: History | None, errors_url: str) -> Iter
     yield Cell(format_rate(tally.runs / minutes), "dhara-figure")
     yield Cell(_format_failures(tally, errors_url), "dhara-figure dhara-failures")
     yield Cell(format_number(tally.counts["dead"]), "dhara-figure dhara-spare")
-    yield Cell(format_short_time(tally.latency(0.5)), "dhara-figure dhara-spare")
     yield Cell(format_short_time(tally.latency(0.95)), "dhara-figure dhara-spare")
-    yield Cell(format_short_time(tally.run_time(0.5)), "dhara-figure dhara-spare")
     yield Cell(format_short_time(tally.run_time(0.95)), "dhara-figure")
-    yield Cell(format_short_time(tally.run_time(0.99)), "dhara-figure dhara-spare")
 
 
 def _format_failures(tally: Tally, url: str) -> SafeString | str:

@@ -97,7 +97,7 @@ class ArgumentField(forms.CharField):
         is_plain = is_plain and type(stored.value) is not float
         return (
             compact(stored.value)
-            if (is_plain and not self._takes_model) or (stored.value == "" and self.parameter.default != "")
+            if (is_plain and not self.takes_model) or (stored.value == "" and self.parameter.default != "")
             else self.input.to_text(stored.value)
         )
 
@@ -124,7 +124,7 @@ class ArgumentField(forms.CharField):
             stored.restore(self.parameter, self.declared)
         except InvalidEdit:
             return True
-        return stored.value is not None and not stored.note and (self._takes_model or self._has_other_type(stored))
+        return stored.value is not None and not stored.note and (self.takes_model or self._has_other_type(stored))
 
     def _has_other_type(self, stored: StoredArgument) -> bool:
         """Return whether the text stands for another type than the stored value has, as 10115 does for a string."""
@@ -137,8 +137,14 @@ class ArgumentField(forms.CharField):
         return False
 
     @property
-    def _takes_model(self) -> bool:
-        return isinstance(self.input, inputs.TextInput) and issubclass(self.input.cls, Model)
+    def model(self) -> type[Model] | None:
+        """The model whose row can be chosen in this field, if there is one."""
+        is_model = isinstance(self.input, inputs.TextInput) and issubclass(self.input.cls, Model)
+        return self.input.cls if is_model else None  # type: ignore[attr-defined]
+
+    @property
+    def takes_model(self) -> bool:
+        return self.model is not None
 
     def clean(self, value: Any) -> Any:
         try:

@@ -175,7 +175,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         if action is operations.DELETE and outcome.refused and task.state in FINAL:
             message = _("Other tasks still depend on this task. Wait until they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
-        return_url = _safe_return_url(request) if action is operations.RETRY else ""
+        return_url = _safe_return_url(request) if action in (operations.RETRY, operations.CANCEL) else ""
         return HttpResponseRedirect(return_url or self._url_after_action(requested_change, task.pk, outcome))
 
     def _url_after_action(self, requested_change: RequestedChange, id_: UUID, outcome: Outcome) -> str:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.db.models import QuerySet
+from django.db.models import Exists, OuterRef, QuerySet
 from django.db.models.functions import Left, Now
 from django.http import HttpRequest
 from django.utils.functional import cached_property
@@ -24,9 +25,11 @@ from django_dhara.access import redaction
 from django_dhara.admin import databases
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
+from django_dhara.admin.objects import load_objects
 from django_dhara.admin.registration import PAGES
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.actions import TaskActionsAdmin
+from django_dhara.admin.task_list.operations import CANCEL, RETRY
 from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import (
     age_html,
@@ -38,16 +41,22 @@ from django_dhara.admin.text import (
     format_name,
     format_number,
     relative_time_html,
+    short_time_html,
     state_badge,
     visible,
+    wait_badge,
 )
 from django_dhara.database import sql
-from django_dhara.models import Attempt, Task
-from django_dhara.states import FINAL, QUEUED, State, StepKind
+from django_dhara.humanize import format_short_time
+from django_dhara.models import Attempt, Step, Task
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 from django_dhara.steps.waiting import Wait, waits_of
 
 #: The number of tasks per page, and the maximum lengths at which error messages and queue names are displayed.
 TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
+
+#: The number of model instances that a row shows by name.
+MAX_ROW_OBJECTS = 2
 
 #: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
@@ -68,7 +77,8 @@ class Row(NamedTuple):
     id: UUID
     label: str
     state: SafeString
-    function: SafeString
+    function: SafeString | str
+    module: SafeString
     error: str
     error_title: str
     queue: SafeString
@@ -76,6 +86,10 @@ class Row(NamedTuple):
     attempts: str
     when: SafeString | str
     age: SafeString
+    duration: str = ""
+    objects: Sequence[SafeString] = ()
+    #: The label and URL of the row's button, if the user may retry or cancel the task.
+    button: tuple[str, str] | None = None
 
 
 class TaskChangeList(BoundedChangeList):
@@ -170,7 +184,11 @@ class TaskChangeList(BoundedChangeList):
 
     @cached_property
     def groups(self) -> list[Group]:
-        return [*filters.build_filters(self.asked, self.known, self.address)]
+        states, *others = filters.build_filters(self.asked, self.known, self.address)
+        # The counts cover all tasks, so they would be misleading beside any other filter.
+        if not self.problem and all(term.field == "state" for term in self.asked.terms):
+            states = filters.with_counts(states, self.alias)
+        return [states, *others]
 
     @cached_property
     def known(self) -> filters.FilterNames:
@@ -245,10 +263,41 @@ class TaskChangeList(BoundedChangeList):
     def rows(self) -> Iterator[Row]:
         messages = _last_error_messages(self.alias, self.result_list)
         waits = waits_of(sql.on(self.alias), self.result_list)
-        calls, site = load_calls(self.alias, self.page.ids), self.model_admin.admin_site.name
+        calls, site = load_calls(self.alias, self.page.ids), self.model_admin.admin_site
+        references = {id_: call.objects[:MAX_ROW_OBJECTS] for id_, call in calls.items()}
+        objects = load_objects(self.request, site, chain.from_iterable(references.values()))
+        durable_ids = _find_durable(self.alias, self.result_list)
         for task in self.result_list:
             call = calls.get(task.pk) or ShownCall(task.function)
-            yield _build_row(task, call, messages.get(task.pk, ""), waits.get(task.pk), site)
+            yield _build_row(task, call, messages.get(task.pk, ""), waits.get(task.pk), site.name)._replace(
+                duration=_duration_cell(task, is_durable=task.pk in durable_ids),
+                objects=[objects[each].html for each in references.get(task.pk, ()) if each in objects],
+                button=self._button(task),
+            )
+
+    def _button(self, task: Any) -> tuple[str, str] | None:
+        task_admin: Any = self.model_admin
+        action = RETRY if task.state in REVIVABLE else CANCEL
+        applies = action is RETRY or not (task.state == State.COMPLETED or task.cancel_requested_at)
+        if not (applies and any(name == action.name for name, _label in self.actions)):
+            return None
+        return str(action.button), task_admin.object_url(task.pk, action.name)
+
+
+def _find_durable(alias: str, tasks: Sequence[Any]) -> set[UUID]:
+    """Return the ids of the tasks that have steps, and whose work spans several runs."""
+    ids = [task.pk for task in tasks if task.snoozed or task.started_at != task.attempted_at]
+    has_steps = Exists(Step.objects.filter(task_id=OuterRef("pk")))
+    return set(Task.objects.using(alias).filter(has_steps, pk__in=ids).values_list("pk", flat=True))
+
+
+def _duration_cell(task: Any, *, is_durable: bool) -> str:
+    """Return how long the last run has taken. For a durable task, that is the time since its first run started."""
+    started_at = task.started_at if is_durable else task.attempted_at
+    # A canceled task may have been waiting for a retry, so its end is not that of a run.
+    if not started_at or task.state == State.CANCELED or (task.state in QUEUED and not is_durable):
+        return ""
+    return format_short_time(max(((task.finished_at or task.now) - started_at).total_seconds(), 0))
 
 
 def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
@@ -261,19 +310,19 @@ def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
 
 
 def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> Row:
-    link = format_html('{} <span class="dhara-module">{}</span>', call.link(site, task.pk), call.module)
     error = visible(error_name(task.error_class or ""))
     short_error = error.rpartition(".")[2]
     return Row(
         id=task.pk,
         label=_("Select %s") % str(call),
-        state=_state_cell(task),
-        function=link,
+        state=wait_badge(wait.record.kind) if wait else _state_cell(task),
+        function=call.link(site, task.pk),
+        module=call.module,
         error=f"{short_error}: {message}" if message else short_error,
         error_title=f"{error}: {message}" if message else error,
         queue=format_name(task.queue, MAX_QUEUE_LENGTH),
         priority=task.priority,
-        attempts=f"{attempts_used(task)}/{attempts_allowed(task)}",
+        attempts="" if wait and not attempts_used(task) else f"{attempts_used(task)}/{attempts_allowed(task)}",
         when=_wait_cell(wait, task.now) if wait else _timing_cell(task),
         age=age_html(task.enqueued_at, task.now),
     )
@@ -291,20 +340,22 @@ def _wait_cell(wait: Wait, now: datetime) -> SafeString:
     cell = format_html('<span class="dhara-quiet">{}</span> {}', _("waits at"), name)
     if wait.deadline is None:
         return cell
-    label = _("ends") if wait.record.kind == StepKind.SLEEP else _("times out")
-    return format_html('{}<div class="dhara-quiet">{} {}</div>', cell, label, relative_time_html(wait.deadline, now))
+    if wait.record.kind == StepKind.SLEEP:
+        return format_html('<span class="dhara-quiet">{}</span> {}', _("until"), short_time_html(wait.deadline))
+    timeout = relative_time_html(wait.deadline, now)
+    return format_html('{}<div class="dhara-quiet">{} {}</div>', cell, _("times out"), timeout)
 
 
 def _timing_cell(task: Any) -> SafeString | str:
-    """Return the "When" cell: when the task will run, how long it has been running, or when it ended."""
+    """Return the "When" cell: when the task will run, when it started, or when it ended."""
     if task.state == State.HELD and task.awaits:
         return format_html('<span class="dhara-quiet">{}</span>', _("after other tasks"))
     if task.state in QUEUED:
         label = _("due") if task.run_at <= task.now else _("runs")
         return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(task.run_at, task.now))
     if task.state == State.RUNNING:
-        started_at = task.attempted_at or task.now
-        return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age_html(started_at, task.now))
+        started_at = relative_time_html(task.attempted_at or task.now, task.now)
+        return format_html('<span class="dhara-quiet">{}</span> {}', _("started"), started_at)
     return format_html(
         '<span class="dhara-quiet">{}</span> {}', _("ended"), relative_time_html(task.finished_at, task.now)
     )

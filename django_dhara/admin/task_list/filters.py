@@ -11,20 +11,26 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.lists import Choice, Group
 from django_dhara.admin.text import error_name, truncate, visible
 from django_dhara.database import sql
 from django_dhara.database.sql import skip_scan
-from django_dhara.models import WAITING
+from django_dhara.humanize import format_capped_count
+from django_dhara.models import AWAITING, IN_LINE, SUSPECTED, WAITING
 from django_dhara.search import Search, Term, Value
-from django_dhara.states import State
+from django_dhara.search.sources import USE_INDEXES
+from django_dhara.states import FINAL, State
+from django_dhara.stats import COUNT_LIMIT
 
 #: The maximum number of choices in a filter.
 MAX_CHOICES = 30
 #: The maximum length of a name in a filter.
 MAX_LABEL_LENGTH = 60
+#: The timeout for counting the tasks of all states.
+COUNT_SECONDS = 0.5
 
 #: A function that returns the URL of a search.
 Address = Callable[[Search], str]
@@ -93,6 +99,39 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
     yield build(_("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), example="2..4")
     yield build(_("Worker"), "worker", _name_options(names.worker), example="box7:4711")
     yield build(_("Idempotency key"), "key", [], example="receipt-7")
+
+
+def _count_sql(*conditions: tuple[str, str]) -> str:
+    """Return SQL that counts the rows of some indexes, each given by its condition and its first columns."""
+    return " + ".join(
+        f"(SELECT count(*) FROM (SELECT FROM dhara_task WHERE {condition} ORDER BY {order} LIMIT {COUNT_LIMIT}) AS few)"
+        for condition, order in conditions
+    )
+
+
+_COUNTS = {
+    State.PENDING: _count_sql((WAITING, "backend, queue"), (SUSPECTED, "backend, priority DESC")),
+    State.HELD: _count_sql((IN_LINE, "backend, queue"), (AWAITING, "id")),
+    State.RUNNING: _count_sql(("state = 'RUNNING'", "worker_id")),
+    **{state: _count_sql((f"state = '{state}' AND finished_at IS NOT NULL", "finished_at DESC")) for state in FINAL},
+}
+_COUNT_STATES = f"/* dhara:admin_states */ SELECT {', '.join(_COUNTS[state] for state in State)}"
+
+
+def with_counts(states: Group, alias: str) -> Group:
+    """Add the number of tasks to the choice of each state. If counting takes too long, leave the numbers out."""
+    try:
+        with sql.time_limit(alias, COUNT_SECONDS, **USE_INDEXES) as execute:
+            [counts] = execute(_COUNT_STATES, {})
+    except sql.TooSlow:
+        return states
+    choices = [*states.choices]
+    for index, count in enumerate(counts, 1):  # the first choice is "All"
+        number = format_capped_count(min(count, COUNT_LIMIT), COUNT_LIMIT)
+        choices[index] = choices[index]._replace(
+            label=format_html("{} <small>{}</small>", choices[index].label, number)
+        )
+    return states._replace(choices=choices)
 
 
 _Options = Iterable[tuple[str, Value]]

@@ -34,8 +34,13 @@ from django_dhara.admin.text import (
     state_badge,
     visible,
     visible_lines,
+    wait_badge,
 )
 from django_dhara.states import State
+from django_dhara.tasks import registry
+
+#: Attempts that all fail within this time do not outlast even a short outage.
+SHORT_RETRY_SECONDS = 60
 
 
 class FormattedAttempt(NamedTuple):
@@ -68,7 +73,7 @@ def status_context(scene: TaskData) -> dict[str, Any]:
     task: Any = scene.task
     is_running = task.state == State.RUNNING
     return {
-        "badge": state_badge(task.state),
+        "badge": wait_badge(scene.wait.record.kind) if scene.wait else state_badge(task.state),
         "status_sentences": [*timeline.describe_status(scene)],
         "gauge": live.parse_progress(task.progress_text) if is_running else None,
     }
@@ -89,12 +94,25 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "documents": [document for document in scene.documents if document.name != "payload"],
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
+        "short_retries": _describe_short_retries(scene),
         "is_erased": own_retention(scene.task).erased,
         "children": [
             (_task_link(scene, id_, path), state_badge(state)) for id_, path, state in scene.children[:MAX_CHILDREN]
         ],
         "more_children": len(scene.children) > MAX_CHILDREN,
     }
+
+
+def _describe_short_retries(data: TaskData) -> dict[str, Any] | None:
+    """If a dead task has used all its attempts within a minute, return the context of a hint about that."""
+    task = data.task
+    attempts = data.attempts[-task.failures :] if task.state == State.DEAD and not task.is_resolved else ()
+    if not 1 < task.max_attempts <= task.failures == len(attempts):
+        return None
+    seconds = (attempts[-1].ended_at - attempts[0].started_at).total_seconds()
+    is_celery = ".contrib.celery." in getattr(getattr(registry.find(task.function), "backoff", None), "__module__", "")
+    context = {"count": task.failures, "span": format_duration(max(seconds, 1)), "is_celery": is_celery}
+    return context if seconds < SHORT_RETRY_SECONDS else None
 
 
 def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
@@ -127,7 +145,8 @@ def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     yield _("Queue"), _filter_link(data, queue=task.queue)
     yield _("Function"), _filter_link(data, function=task.function)
     yield _("Priority"), task.priority
-    yield _("Attempts"), f"{attempts_used(task)}/{attempts_allowed(task)}"
+    if attempts_used(task) or not data.wait:
+        yield _("Attempts"), f"{attempts_used(task)}/{attempts_allowed(task)}"
     for label, number in (
         (_("Lost runs"), task.lost),
         (_("Interrupted"), task.interrupted),

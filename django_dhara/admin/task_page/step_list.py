@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from itertools import chain
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -17,6 +18,7 @@ from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.task_list.operations import RETRY_FROM, SKIP_SLEEP, TaskAction
 from django_dhara.admin.task_page.live import Gauge
 from django_dhara.admin.task_page.task_data import TaskData
+from django_dhara.admin.task_page.time_axis import TimeAxis
 from django_dhara.admin.text import (
     colored_label,
     exact_time,
@@ -32,6 +34,7 @@ from django_dhara.admin.text import (
 from django_dhara.models import Step, Task
 from django_dhara.states import FINAL, REVIVABLE, State, StepKind, StepState
 from django_dhara.steps import repair
+from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.steps.failures import BEFORE, step_name
 from django_dhara.steps.records import display_name
 
@@ -53,6 +56,15 @@ _LOOKS: dict[str, tuple[str, str]] = {
 }
 
 
+class CalledTask(NamedTuple):
+    """A task that a step has called, formatted for the template."""
+
+    link: SafeString | str
+    badge: SafeString | str = ""
+    bar: SafeString | str = ""
+    duration: str = ""
+
+
 class Row(NamedTuple):
     """A step, formatted for the template."""
 
@@ -70,12 +82,13 @@ class Row(NamedTuple):
     is_cut: bool
     size: str
     gauge: Gauge | None
-    calls: list[tuple[SafeString | str, SafeString | str]]
+    calls: list[CalledTask]
     more_calls: int
     error: str
-    #: The action that applies to this step, if any, and the name to post for it.
-    action: TaskAction | None
+    bar: SafeString
+    #: The name to post for the step's action, and the action that applies to the step, if any.
     argument: str
+    action: TaskAction | None = None
 
 
 def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> dict[str, Any]:
@@ -94,7 +107,7 @@ def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> d
         calls=MAX_CALLS,
         may_see_logs=may_see_logs,
     )
-    called_tasks: Any = Task.objects.using(task.database).only("function", "state")
+    called_tasks: Any = Task.objects.using(task.database).only("function", "state", "started_at", "finished_at")
     called = called_tasks.in_bulk([id_ for step in page for id_ in step.tasks])
     calls = load_calls(task.database, called)
     for id_, called_task in called.items():
@@ -104,8 +117,14 @@ def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> d
     actions = {(row.kind, row.name): RETRY_FROM for row in failures.values()}
     if data.wait and data.wait.record.kind == StepKind.SLEEP:
         actions[StepKind.SLEEP, data.wait.record.name] = SKIP_SLEEP
+    spans = [*(_span(data, step) for step in page), *(_span_of_task(data, each) for each in called.values())]
+    axis = TimeAxis(chain.from_iterable(spans or [(data.now,)]))
     return {
-        "steps": [_format_step(data, step, page, called, actions.get((step.kind, step.name))) for step in page],
+        "steps": [
+            _format_step(data, step, page, called, axis)._replace(action=actions.get((step.kind, step.name)))
+            for step in page
+        ],
+        "axis": axis.labels,
         "steps_range": _("Steps %(first)s to %(last)s of %(total)s") % numbers if total > end - start else "",
         "earlier_steps": f"?{PARAMETER}={start}#dhara-steps" if start else "",
         "later_steps": f"?{PARAMETER}={min(end + MAX_STEPS, total)}#dhara-steps" if end < total else "",
@@ -137,7 +156,7 @@ def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, 
 
 
 def _format_step(
-    data: TaskData, step: DisplayedStep, page: list[DisplayedStep], called: dict[UUID, Task], action: TaskAction | None
+    data: TaskData, step: DisplayedStep, page: list[DisplayedStep], called: dict[UUID, Task], axis: TimeAxis
 ) -> Row:
     # An `each()` that has failed has two rows: its position, and its failure.
     namesakes = [other for other in page if other.kind != step.kind and step_name(other.name) == step_name(step.name)]
@@ -162,10 +181,10 @@ def _format_step(
         is_cut=step.is_cut,
         size=format_number(step.size),
         gauge=step.progress and _gauge(step.progress, is_open=step.state == StepState.OPEN),
-        calls=[_format_call(data, id_, called.get(id_)) for id_ in step.tasks],
+        calls=[_format_call(data, id_, called.get(id_), axis) for id_ in step.tasks],
         more_calls=step.task_count - len(step.tasks),
         error=visible_lines(step.error),
-        action=action,
+        bar=axis.draw(*_span(data, step), color, is_wait=step.kind in WAIT_KINDS),
         argument=step.name,
     )
 
@@ -208,7 +227,21 @@ def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
     return Gauge(None, ngettext("%s row", "%s rows", done) % format_number(done))
 
 
-def _format_call(data: TaskData, id_: UUID, task: Any) -> tuple[SafeString | str, SafeString | str]:
+def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> CalledTask:
     if task is None:
-        return "", format_html(_("{} (deleted)"), id_)
-    return state_badge(task.state), task.call.link(data.site, id_)
+        return CalledTask(format_html(_("{} (deleted)"), id_))
+    call, (start, end) = CalledTask(task.call.link(data.site, id_), state_badge(task.state)), _span_of_task(data, task)
+    if not (start and end):
+        return call
+    duration = format_duration(max((end - start).total_seconds(), 0))
+    return call._replace(bar=axis.draw(start, end, task.state.lower()), duration=duration)
+
+
+def _span(data: TaskData, step: DisplayedStep) -> tuple[datetime, datetime | None]:
+    """Return when a step began and ended. One that is going on lasts until now, and an abandoned one has no end."""
+    is_going_on = _is_current_wait(data, step) or (step.kind == StepKind.EACH and data.task.state == State.RUNNING)
+    return step.started_at, step.ended_at or (data.now if is_going_on else None)
+
+
+def _span_of_task(data: TaskData, task: Any) -> tuple[datetime | None, datetime | None]:
+    return task.started_at, task.started_at and (task.finished_at or data.now)

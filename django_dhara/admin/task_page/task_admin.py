@@ -7,10 +7,11 @@ from typing import Any, ClassVar, NamedTuple
 
 from django.http import Http404, HttpRequest, HttpResponse
 
-from django_dhara.admin.calls import show_handlers
+from django_dhara.admin.calls import describe_path, show_handlers
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
+from django_dhara.admin.objects import load_objects
 from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
 from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.run_pages.correcting import CorrectAdmin
@@ -68,12 +69,17 @@ class TaskAdmin(
         may_send = data.step_count and full_task.state != State.COMPLETED and self.may_send(request)
         correct = self.correct_url(request, full_task)
         corrects_first = bool(correct) and full_task.state == State.DEAD and not full_task.is_resolved
+        references = data.calls[task.pk].objects
+        objects = load_objects(request, self.admin_site, references)
         context = {
             "title": str(data.calls[task.pk]),
             "edit": self.edit_url(request, full_task),
             "correct": correct,
             "corrects_first": corrects_first,
             "handlers": show_handlers(task.database, handlers),
+            "objects": [
+                (describe_path(full_task.function, each), objects[each]) for each in references if each in objects
+            ],
             "original": task,
             "database": task.database,
             "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],

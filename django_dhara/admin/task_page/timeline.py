@@ -97,9 +97,11 @@ def _describe_wait(data: TaskData, wait: Wait) -> Iterator[SafeString | str]:
         yield format_html(_("About to continue: {} has arrived."), subject)
     elif wait.deadline is None:
         yield format_html(_("Waiting for {}, without a timeout."), subject)
+    elif wait.record.kind == StepKind.SLEEP:
+        when = relative_time_html(wait.deadline, data.now)
+        yield format_html(_("Sleeping until {} ({})."), exact_time(wait.deadline), when)
     else:
-        is_sleep = wait.record.kind == StepKind.SLEEP
-        text = _("Waiting for {}: {} ({}).") if is_sleep else _("Waiting for {}. The wait times out {} ({}).")
+        text = _("Waiting for {}. The wait times out {} ({}).")
         yield format_html(text, subject, relative_time_html(wait.deadline, data.now), exact_time(wait.deadline))
 
 

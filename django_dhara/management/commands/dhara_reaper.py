@@ -7,11 +7,12 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from django_dhara.alerts.services import Alerter
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.maintenance.reaper import Reaper
-from django_dhara.maintenance.services import run_services
+from django_dhara.maintenance.services import Service, run_services
 from django_dhara.management import flags
 from django_dhara.run import announcements
 
@@ -34,7 +35,8 @@ class Command(flags.Command):
             self.for_each_backend(options["backend"], self._rescue_once)
             return
         backend = flags.get_backend(options["backend"])
-        sys.exit(run_services([self._make_reaper(backend)], backend.settings, "dhara reaper"))
+        services: list[Service] = [self._make_reaper(backend), Alerter(backend.settings.database)]
+        sys.exit(run_services(services, backend.settings, "dhara reaper"))
 
     def _make_reaper(self, backend: DharaBackend) -> Reaper:
         return Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
+from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.health.heartbeat_file import HeartbeatFile
@@ -195,6 +196,9 @@ class Command(flags.Command):
             worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
         if options["schedule"]:
             worker.services.append(Scheduler(backend, backend_options, worker.run_on_signal_thread))
+        worker.services.append(Alerter(backend_options.database))
+        if backend_options.heartbeat_url:
+            worker.services.append(Heartbeat(backend_options.heartbeat_url, is_burst=options["burst"]))
         return worker
 
     def _open_heartbeat_file(self, path: str) -> HeartbeatFile:

@@ -66,11 +66,13 @@
         }
     });
 
-    // On a phone, the tabs scroll sideways. Bring the current one into view.
-    const tab = document.querySelector(".dhara-nav [aria-current]");
-    if (tab) {
-        const [link, row] = [tab, tab.parentElement].map((element) => element.getBoundingClientRect());
-        tab.parentElement.scrollLeft += link.left + link.width / 2 - row.left - row.width / 2;
+    // In a form, the name beside a field for a model belongs to the id that the page was loaded with.
+    for (const type of ["input", "click"]) {
+        document.addEventListener(type, ({ target }) => {
+            if (target.matches(type === "input" ? ".dhara-picker input" : ".related-lookup")) {
+                target.parentElement.querySelector(".dhara-chosen")?.remove();
+            }
+        });
     }
 
     // After the Back button, the browser restores the checkboxes only after this script has run.

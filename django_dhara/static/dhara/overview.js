@@ -15,7 +15,9 @@
     let timer = 0;
     let loadedAt = Date.now();
     let isFetching = false;
-    let isPaused = sessionStorage.getItem("dhara-paused") === "yes";
+    // The task list is expensive to build, so it is refreshed only on request.
+    const [setting, byDefault] = "optional" in words ? ["dhara-list-paused", "yes"] : ["dhara-paused", "no"];
+    let isPaused = (sessionStorage.getItem(setting) ?? byDefault) === "yes";
     let trouble = "";
 
     function say() {
@@ -56,9 +58,9 @@
         say();
     }
 
-    /* Adding or removing rows could shift the list while the user is selecting rows or choosing an action. */
+    /* Adding or removing rows could shift the list while the user is selecting rows, or is about to press a button. */
     function isSelecting() {
-        return root.querySelector(".dhara-select:checked, select:focus") !== null;
+        return root.querySelector(".dhara-select:checked, select:focus, .field-button_:hover") !== null;
     }
 
     function take(fresh) {
@@ -90,7 +92,7 @@
 
     button.addEventListener("click", () => {
         isPaused = !isPaused;
-        sessionStorage.setItem("dhara-paused", isPaused ? "yes" : "no");
+        sessionStorage.setItem(setting, isPaused ? "yes" : "no");
         say();
         go();
         if (!isPaused) {

@@ -37,6 +37,8 @@ TASKS["regions"] = {
     "OPTIONS": {"SHARDS": SHARDS, "DEFAULT_SHARD": "default", "ROUTER": f"{__name__}.choose_shard"},
 }
 
+DHARA = {"ALERT_LEVEL": "note", "ALERT_CHECK_SECONDS": 2, "ALERT_AFTER_SECONDS": 0, "ALERT_CLEAR_SECONDS": 0}
+
 _MAIL = mail_settings(Plan.here().smtp_port)
 _MAIL.setdefault("DHARA_EMAIL", {})["backoff"] = exponential(base=0.2, cap=0.5)
 globals().update(_MAIL)

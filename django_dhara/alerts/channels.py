@@ -1,0 +1,55 @@
+"""Sends an alert as a signal, by mail or to a webhook. Each function raises an exception if that fails."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+from django.conf import settings
+from django.core.mail import EmailMessage
+
+from django_dhara import signals
+from django_dhara.alerts import web, wording
+from django_dhara.alerts.incidents import Alert, Incident
+from django_dhara.conf import project
+from django_dhara.mail.delivery import send_without_queue
+
+
+def enabled() -> dict[str, Callable[[Alert], None]]:
+    """Return the channels that this project uses, by name."""
+    options = project.read_with_fallbacks()
+    channels = {
+        "signal": signals.attention_changed.has_listeners() and send_signal,
+        "mail": options.alert_emails and send_mail,
+        "webhook": options.alert_webhook_url and send_to_webhook,
+    }
+    return {name: send for name, send in channels.items() if callable(send)}
+
+
+def describe_error(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def send_signal(alert: Alert) -> None:
+    for _receiver, response in signals.attention_changed.send_robust(None, **alert._asdict()):
+        if isinstance(response, Exception):
+            raise response
+
+
+def send_mail(alert: Alert) -> None:
+    subject = f"{settings.EMAIL_SUBJECT_PREFIX}{wording.build_subject(alert)}"
+    recipients = project.read_with_fallbacks().alert_emails
+    send_without_queue(EmailMessage(subject, wording.build_text(alert), settings.SERVER_EMAIL, recipients))
+
+
+def send_to_webhook(alert: Alert) -> None:
+    """Slack and Mattermost show `text`, and ignore the other keys."""
+    lists = {"began": [*map(_describe, alert.began)], "ended": [*map(_describe, alert.ended)]}
+    body = {"text": wording.build_chat_text(alert), **alert._asdict(), **lists}
+    web.request(project.read_with_fallbacks().alert_webhook_url, json.dumps(body).encode())
+
+
+def _describe(incident: Incident) -> dict[str, object]:
+    fields = incident.to_json()
+    del fields["sentence"]
+    return fields | {"message": incident.message}

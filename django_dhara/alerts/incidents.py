@@ -1,0 +1,135 @@
+"""Decides when a problem is announced, and when it has ended. This module runs no queries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, fields, replace
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django_dhara.humanize import strip_isolates
+
+#: The levels of problems, most severe first.
+LEVELS = ("critical", "warning", "note")
+#: A change waits for others that are on their way, so that they share a message. It waits for at most this many times
+#: `ALERT_AFTER_SECONDS`.
+MAX_WAIT_FACTOR = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Incident:
+    """A problem that needs attention, as an alert describes it."""
+
+    #: Identifies the problem within its database. It is the same when the problem begins and when it ends.
+    key: str
+    #: The kind of problem, such as "behind" or "failing".
+    kind: str
+    #: "critical", "warning" or "note".
+    level: str
+    #: The description, in which names are marked; see `humanize.isolate_name()`.
+    sentence: str
+    #: What to do, unless the description says that already.
+    remedy: str = ""
+    #: The admin page that deals with the problem, if there is one.
+    url: str = ""
+    backend: str = ""
+    queue: str = ""
+    function: str = ""
+    #: When the problem was first seen.
+    began_at: datetime
+    #: When the problem was first found to be gone. None while it lasts.
+    ended_at: datetime | None = None
+
+    @property
+    def message(self) -> str:
+        """The description as plain text."""
+        return strip_isolates(self.sentence)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self) | {name: time.isoformat() for name in _TIMES if (time := getattr(self, name))}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Incident:
+        values = {field.name: stored[field.name] for field in fields(cls) if field.name in stored}
+        values |= {name: datetime.fromisoformat(stored[name]) for name in _TIMES if stored[name]}
+        return cls(**values)
+
+
+_TIMES = ("began_at", "ended_at")
+
+
+class Alert(NamedTuple):
+    """The content of one message."""
+
+    database: str
+    began: list[Incident]
+    ended: list[Incident]
+    is_test: bool = False
+
+
+class Tracker:
+    """Follows the problems of one database from one check to the next.
+
+    A problem is announced once it has been seen twice, at least `after` seconds apart. It ends once it has been gone
+    for `clear` seconds. So a problem that comes and goes is a single incident.
+
+    Args:
+        state: the `state` after the previous check.
+    """
+
+    def __init__(self, state: Mapping[str, Any], now: datetime, *, after: float, clear: float) -> None:
+        self._now, self._after, self._clear = now, after, clear
+        self._unknown: set[str] = set()
+        self._suspected, self._announced = (
+            {stored["key"]: Incident.from_json(stored) for stored in state.get(name, ())} for name in _LISTS
+        )
+
+    @property
+    def state(self) -> dict[str, Any]:
+        lists = zip(_LISTS, (self._suspected, self._announced), strict=True)
+        return {name: [incident.to_json() for incident in incidents.values()] for name, incidents in lists}
+
+    def see(self, problems: Iterable[Incident], may_last: Callable[[Incident], bool]) -> None:
+        """Record the problems that exist now.
+
+        Args:
+            may_last: whether a problem that was not seen may exist nevertheless. It then neither begins nor ends.
+        """
+        current = {problem.key: problem for problem in problems}
+        for incidents in (self._suspected, self._announced):
+            for key, known in incidents.items():
+                if problem := current.pop(key, None):
+                    incidents[key] = replace(problem, began_at=known.began_at)
+                elif may_last(known):
+                    self._unknown.add(key)
+                elif known.ended_at is None:
+                    incidents[key] = replace(known, ended_at=self._now)
+        self._suspected |= current
+
+    def take_began(self) -> list[Incident]:
+        """Return the incidents to announce now."""
+        self._suspected = {key: each for key, each in self._suspected.items() if not self._is_over(each)}
+        present = [each for each in self._suspected.values() if not each.ended_at and each.key not in self._unknown]
+        began = self._select_due(present, [each.began_at for each in present], self._after)
+        self._announced |= {incident.key: self._suspected.pop(incident.key) for incident in began}
+        return began
+
+    def take_ended(self) -> list[Incident]:
+        """Return the announced incidents whose end to announce now."""
+        gone = [each for each in self._announced.values() if each.ended_at and each.key not in self._unknown]
+        ended = self._select_due(gone, [each.ended_at or self._now for each in gone], self._clear)
+        return [self._announced.pop(incident.key) for incident in ended]
+
+    def _is_over(self, incident: Incident) -> bool:
+        return incident.ended_at is not None and (self._now - incident.ended_at).total_seconds() >= self._clear
+
+    def _select_due(self, incidents: list[Incident], times: list[datetime], seconds: float) -> list[Incident]:
+        """Return the incidents whose time is at least `seconds` ago, or none if it is worth waiting for the others."""
+        ages = [(self._now - time).total_seconds() for time in times]
+        seconds_left = seconds + MAX_WAIT_FACTOR * self._after - max(ages, default=0)
+        if any(age < seconds < age + seconds_left for age in ages):
+            return []
+        return [incident for incident, age in zip(incidents, ages, strict=True) if age >= seconds]
+
+
+_LISTS = ("suspected", "announced")

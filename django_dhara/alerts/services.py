@@ -1,0 +1,104 @@
+"""The services that send alerts and heartbeats. The control loop only starts threads, and never waits for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from threading import Thread
+from time import monotonic
+
+import psycopg
+
+from django_dhara.alerts import channels, outbox, watch, web
+from django_dhara.conf import project
+from django_dhara.database.sql import Execute
+from django_dhara.run import isolation
+from django_dhara.telemetry import log_lines
+
+#: How often a worker requests the heartbeat URL, and how long it waits before the first time. A worker that crashes
+#: right after each start must not count as alive.
+HEARTBEAT_SECONDS, FIRST_HEARTBEAT_SECONDS = 60.0, 10.0
+#: How long a process that is about to exit waits for a check or a message.
+FINISH_SECONDS = 3.0
+
+
+class _ThreadedService:
+    """A service that runs each of its jobs on a thread, and skips a job whose previous thread is still running."""
+
+    is_waiting = False
+
+    def __init__(self) -> None:
+        self._threads: dict[str, Thread] = {}
+        self._started_at: dict[str, float] = {}
+
+    def on_shortage(self) -> None:
+        """Do nothing."""
+
+    def finish(self, execute: Execute) -> None:
+        deadline = monotonic() + FINISH_SECONDS
+        while (running := [job for job in list(self._threads) if self._is_running(job)]) and monotonic() < deadline:
+            self._threads[running[0]].join(deadline - monotonic())
+
+    def _is_running(self, job: str) -> bool:
+        return job in self._threads and self._threads[job].is_alive()
+
+    def _start(self, job: str, work: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:  # noqa: BLE001 - the next turn tries again
+                log_lines.ALERT_FAILED.log_throttled(job, channel=job, reason=channels.describe_error(error))
+            finally:
+                isolation.close_all()
+
+        if not self._is_running(job):
+            thread = Thread(target=run, name="dhara-alerts", daemon=True)
+            thread.start()
+            self._threads[job], self._started_at[job] = thread, monotonic()
+
+
+class Alerter(_ThreadedService):
+    """Takes turns with other processes to check a database for problems, and to deliver the messages about them."""
+
+    def __init__(self, database: str) -> None:
+        super().__init__()
+        self.due_at, self._database = 0.0, database
+        self._pause = project.read_with_fallbacks().alert_check_seconds
+
+    def tick(self, execute: Execute) -> None:
+        self.due_at = monotonic() + self._pause
+        for job, started_at in list(self._started_at.items()):
+            if self._is_running(job) and monotonic() - started_at > outbox.LEASE.total_seconds():
+                log_lines.ALERT_FAILED.log_throttled(job, channel=job, reason="the previous attempt has not returned")
+        if not channels.enabled() or self._is_running("check"):
+            return
+        try:
+            turn = watch.take_turn(execute, self._pause * 0.9)
+        except psycopg.errors.UndefinedTable:
+            log_lines.ALERT_FAILED.log_throttled(
+                "", channel="check", reason="a table is missing; run `manage.py migrate`"
+            )
+            return
+        if turn:
+            self._start("check", partial(self._check, turn))
+
+    def _check(self, turn: datetime) -> None:
+        try:
+            watch.check(self._database, turn)
+        finally:
+            for channel in outbox.find_due_channels(self._database) & channels.enabled().keys():
+                self._start(channel, partial(outbox.deliver, self._database, channel, self._pause))
+
+
+class Heartbeat(_ThreadedService):
+    """Requests a URL regularly. Like all services, it runs only while the control loop can reach the database."""
+
+    def __init__(self, url: str, *, is_burst: bool) -> None:
+        super().__init__()
+        self._url = url
+        self.due_at = 0.0 if is_burst else monotonic() + FIRST_HEARTBEAT_SECONDS
+
+    def tick(self, execute: Execute) -> None:
+        self.due_at = monotonic() + HEARTBEAT_SECONDS
+        self._start("heartbeat", partial(web.request, self._url))

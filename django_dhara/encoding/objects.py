@@ -1,0 +1,67 @@
+"""Finds the model instances among the arguments of a call.
+
+A task's metadata lists them, as in `"objects": ["shop.order:26"]`, and the index `dhara_task_objects` contains that
+list. An index on the payload would make PostgreSQL load every payload whenever a task's state changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+from django.apps import apps
+from django.db.models import Model
+
+from django_dhara.encoding.payload import Encoded
+from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note
+
+#: The maximum number of instances by which one task can be found.
+MAX_LISTED = 1000
+
+
+class Reference(NamedTuple):
+    """A model instance in a payload."""
+
+    #: The keys and indexes that lead to it, starting with "args" or "kwargs".
+    path: tuple[str | int, ...]
+    model: type[Model]
+    key: str
+    database: str | None
+
+
+def list_objects(encoded: Encoded) -> list[str]:
+    """Return the names under which a call's instances are indexed."""
+    if not (encoded.types and '"model"' in encoded.text):
+        return []
+    references = islice(find_references(encoded.args, encoded.kwargs, encoded.types), MAX_LISTED)
+    return list(dict.fromkeys(object_name(reference.model, reference.key) for reference in references))
+
+
+def object_name(model: type[Model], key: object) -> str:
+    """Return an instance's name in the index. Proxies and child models have that of the row that they extend."""
+    meta: Any = model._meta.concrete_model._meta  # type: ignore[union-attr]  # noqa: SLF001
+    while meta.pk.remote_field and meta.pk.remote_field.parent_link:
+        meta = meta.pk.related_model._meta.concrete_model._meta  # noqa: SLF001
+    return f"{meta.label_lower}:{key}"
+
+
+def find_references(args: Sequence[Any], kwargs: dict[str, Any], types: Any) -> Iterator[Reference]:
+    """Yield the instances among plain arguments, given the notes of both. Values that do not fit are skipped."""
+    for position, (value, note) in enumerate(zip(args, types[0], strict=False)):
+        yield from _find(value, note, ("args", position))
+    yield from _find(kwargs, ["dict", types[1]], ("kwargs",))
+
+
+def _find(value: Any, note: Note, path: tuple[str | int, ...]) -> Iterator[Reference]:
+    match note, value:
+        case ["model", str(label), str() | None as database], int() | str():
+            with suppress(LookupError, ValueError):  # the model was removed or renamed
+                yield Reference(path, apps.get_model(label.removeprefix(ONE_OF_SEVERAL)), str(value), database)
+        case ["list" | "tuple" | "set" | "frozenset", *notes], list() if any(isinstance(n, list) for n in notes):
+            for index, item in enumerate(value if len(notes) == 1 else value[: len(notes)]):
+                yield from _find(item, notes[index % len(notes)], (*path, index))
+        case ((["dict", notes, *_] | ["dataclass" | "namedtuple" | "pydantic", _, notes, *_]), dict()):
+            for key, item in value.items():
+                yield from _find(item, notes.get(key) if isinstance(notes, dict) else notes, (*path, key))

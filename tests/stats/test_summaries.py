@@ -1,0 +1,86 @@
+"""Stored sums give the same history as the rows that they stand for."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection
+from django.db.models import F
+
+from django_dhara import stats
+from django_dhara.database import sql
+from django_dhara.maintenance.pruner import summarize
+from django_dhara.models import Quarter, Summary
+from tests.support.minutes import a_minute
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture
+def _week():
+    for number, minutes in enumerate(range(0, 9 * 24 * 60, 97)):
+        counts = {"completed": number, "failed": number % 3, "run_seconds": number / 4}
+        histograms = {"run_histogram": {str(number % 9): number}, "wait_histogram": {"3": 1}}
+        a_minute(minutes, function=f"f{number % 4}", backend=f"b{number % 3}", **counts, **histograms)
+    while stats.roll_up(sql.on("default")):
+        pass
+
+
+def summarize_all():
+    while summarize(sql.on("default")):
+        pass
+
+
+def read(name, backend=None):
+    history = stats.history("default", backend, stats.RANGES[name])
+    tallies = [*(point.tally for point in history.points), *history.pairs.values()]
+    return list(history.pairs), [(+each.counts, each.run, each.wait, each.run_seconds) for each in tallies]
+
+
+@pytest.mark.usefixtures("_week")
+@pytest.mark.parametrize("name", ["24h", "7d"])
+def test_summaries_change_no_figure_even_if_some_are_missing(name):
+    expected, of_backend = read(name), read(name, "b1")
+    summarize_all()
+    assert (read(name), read(name, "b1")) == (expected, of_backend)
+    starts = list(Summary.objects.order_by("-start").values_list("start", flat=True))
+    for start in (starts[4], starts[0]):
+        Summary.objects.filter(start=start).delete()
+        assert read(name) == expected
+
+
+@pytest.mark.usefixtures("_week")
+def test_a_summarized_period_is_not_read_again():
+    summarize_all()
+    expected = read("7d")
+    Quarter.objects.filter(start__lt=Summary.objects.latest("start").start).update(completed=0)
+    assert read("7d") == expected
+
+
+@pytest.mark.usefixtures("_week")
+def test_old_summaries_are_deleted():
+    summarize_all()
+    count = Summary.objects.count()
+    Summary.objects.update(start=F("start") - timedelta(days=30))
+    summarize_all()
+    assert 90 < count == Summary.objects.count() < 100
+
+
+def test_without_statistics_nothing_is_stored():
+    assert (summarize(sql.on("default")), Summary.objects.count()) == (0, 0)
+
+
+@pytest.mark.usefixtures("_week")
+def test_the_table_may_be_missing():
+    expected = read("7d")
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE dhara_summary")
+    assert (read("7d"), summarize(sql.on("default"))) == (expected, 0)
+
+
+@pytest.mark.usefixtures("_week")
+def test_summaries_can_be_read_without_use_tz(settings):
+    summarize_all()
+    aware = stats.history("default", None, stats.RANGES["7d"]).total.failing_since
+    settings.USE_TZ = False
+    naive = stats.history("default", None, stats.RANGES["7d"]).total.failing_since
+    assert (naive.tzinfo, naive.timestamp()) == (None, aware.timestamp())
