@@ -74,6 +74,8 @@ def strip_isolates(sentence: str) -> str:
 
 def format_number(number: float) -> str:
     """Format a number in the active language: "1,234", "1.234", "1 234"."""
+    if type(number) is int and abs(number) < 1000:  # a page may have thousands of these
+        return str(number)
     return number_format(number, use_l10n=True, force_grouping=True)
 
 

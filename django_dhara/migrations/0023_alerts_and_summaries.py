@@ -49,12 +49,13 @@ class Migration(migrations.Migration):
             name='Summary',
             fields=[
                 ('start', models.DateTimeField(primary_key=True, serialize=False)),
-                ('sums', models.JSONField()),
+                ('until', models.DateTimeField()),
+                ('sums', models.TextField(help_text='JSON, which the server never has to parse.')),
             ],
             options={
                 'db_table': 'dhara_summary',
                 'default_permissions': (),
-                'constraints': [models.CheckConstraint(condition=models.Q(('start__range', READABLE)), name='dhara_summary_times')],
+                'constraints': [models.CheckConstraint(condition=models.Q(('start__range', READABLE), ('until__range', READABLE)), name='dhara_summary_times')],
             },
         ),
         RunDeferredSQL(),

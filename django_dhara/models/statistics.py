@@ -69,15 +69,16 @@ class Quarter(Aggregate):
 
 
 class Summary(models.Model):
-    """The sums of the `Quarter` rows of two hours, for all backends. See `stats/summaries.py`."""
+    """The sums of the statistics of a past period, for all backends. See `stats/summaries.py`."""
 
     start = models.DateTimeField(primary_key=True)
-    sums = models.JSONField()
+    until = models.DateTimeField()
+    sums = models.TextField(help_text="JSON, which the server never has to parse.")
 
     class Meta:
         db_table = "dhara_summary"
         default_permissions = ()
-        constraints = (readable("dhara_summary_times", "start"),)
+        constraints = (readable("dhara_summary_times", "start", "until"),)
 
     def __str__(self) -> str:
         return f"{self.start:%Y-%m-%d %H:%M}"

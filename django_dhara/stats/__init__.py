@@ -7,7 +7,7 @@ metrics take every fact and threshold that they share from this package.
     rollup.py           merges old rows into 15-minute rows, and later into two-hour rows
     histogram.py        histograms of durations, and their percentiles
     tally.py            the sums of a number of runs
-    summaries.py        stores the sums of each past period of two hours
+    summaries.py        stores the sums of past periods
     aggregates.py       run statistics for a period
     current.py          the current state of tasks, workers and snapshots
     rules.py            the thresholds for queues, failing functions and leases

@@ -113,30 +113,32 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     """
     with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+        [workers] = _read_tallies(execute, window._replace(has_quarters=False), (("worker_id",),))
+        stored = summaries.Sums(window.since, window.since, {}, {})
         if window.has_summaries and backend is None:
             stored = summaries.read(execute, window.since, range_.step)
-            window.parameters.update(gap_start=stored.start, gap_end=stored.end)
-        else:
-            stored = summaries.Sums(window.since, window.since, {}, {})
-        points, pairs, workers = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
-    for pair, tally in stored.pairs.items():
-        pairs.setdefault(pair, Tally()).add(tally)
-    return History(
-        range_,
-        window.ends,
-        window.points(stored.points | {start: tally for (start,), tally in points.items()}),
-        dict(sorted(pairs.items())),
-        {worker: tally for (worker,), tally in workers.items() if worker},
-    )
+        window.parameters.update(gap_start=stored.start, gap_end=stored.until)
+        points, pairs = _read_tallies(execute, window, _POINTS_AND_PAIRS)
+    for (start,), tally in points.items():
+        stored.points.setdefault(to_utc(start), Tally()).add(tally)
+    for (queue, function), tally in pairs.items():
+        stored.pairs.setdefault((queue, function), Tally()).add(tally)
+    by_worker = {worker: tally for (worker,), tally in workers.items()}
+    return History(range_, window.ends, window.points(stored.points), dict(sorted(stored.pairs.items())), by_worker)
+
+
+_POINTS_AND_PAIRS = (("point",), ("queue", "function"))
 
 
 def summarize_period(execute: Execute) -> bool:
     """Store the summary of one period that lacks it, and return whether there was such a period."""
     window = _Window.now(execute, RANGES["24h"], dict.fromkeys(("backend", "queue", "function", "worker")))
-    if start := summaries.find_missing(execute) if window.has_summaries else None:
-        window.parameters.update(since=start, gap_start=start + summaries.PERIOD, gap_end="infinity")
-        summaries.store(execute, start, *_read_tallies(execute, window, (("point",), ("queue", "function"))))
-    return start is not None
+    if period := summaries.find_missing(execute) if window.has_summaries else None:
+        window.parameters.update(
+            step=timedelta(minutes=1), since=period[0], gap_start=period[0], gap_end=period[0], until=period[1]
+        )
+        summaries.store(execute, *period, *_read_tallies(execute, window, _POINTS_AND_PAIRS))
+    return period is not None
 
 
 def series(
@@ -219,8 +221,8 @@ class _Window(NamedTuple):
         # The rows of `dhara_quarter` do not record the worker.
         has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
         # The rows between `gap_start` and `gap_end` are not read.
-        parameters = {**only, "step": step, "since": since, "gap_start": since, "gap_end": since}
-        return cls(range_, since, now, parameters, has_quarters, has_quarters and has_table)
+        parameters = {**only, "step": step, "since": since, "until": "infinity", "gap_start": since, "gap_end": since}
+        return cls(range_, since, now, parameters, has_quarters, range_.seconds >= _HOUR and has_table)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
@@ -240,7 +242,8 @@ class _Window(NamedTuple):
 _NOW = f"""/* dhara:stats_now */
 SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN}),
        to_regclass('dhara_summary') IS NOT NULL"""
-_PERIOD = "{0} >= %(since)s AND ({0} < %(gap_start)s::timestamptz OR {0} >= %(gap_end)s::timestamptz)"
+_PERIOD = """({0} >= %(since)s AND {0} < %(gap_start)s::timestamptz
+           OR {0} >= %(gap_end)s::timestamptz AND {0} < %(until)s::timestamptz)"""
 
 _FILTER = """(%(backend)s::text IS NULL OR backend = %(backend)s) AND (%(queue)s::text IS NULL OR queue = %(queue)s)
       AND (%(function)s::text IS NULL OR function = %(function)s)"""

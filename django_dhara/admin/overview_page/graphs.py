@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from django.utils import timezone
-from django.utils.formats import date_format
+from django.utils.dates import WEEKDAYS_ABBR
 from django.utils.html import format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -123,7 +123,8 @@ def _percentiles_tooltip(time_label: str, durations: Sequence[float | None]) -> 
 
 
 def _format_time(when: datetime, history: History) -> str:
-    return date_format(timezone.localtime(when), "D H:i" if history.range.seconds > 86_400 else "H:i")
+    local = timezone.localtime(when)
+    return f"{WEEKDAYS_ABBR[local.weekday()]} {local:%H:%M}" if history.range.seconds > 86_400 else f"{local:%H:%M}"
 
 
 def _step_label(point: Point, history: History) -> str:
