@@ -18,7 +18,7 @@ from django.utils.text import capfirst
 
 from django_dhara.admin.links import link_or_text
 from django_dhara.admin.text import NAME_LENGTH, format_name
-from django_dhara.encoding.objects import Reference
+from django_dhara.encoding.objects import Reference, normalize_key
 from django_dhara.encoding.typed import plain_key
 from django_dhara.telemetry import log_lines
 
@@ -50,7 +50,7 @@ def load_objects(request: HttpRequest, site: Any, references: Iterable[Reference
             label = model._meta.label  # noqa: SLF001
             log_lines.OBJECTS_NOT_READ.log_throttled(label, model=label, error_class=type(error).__name__)
         else:
-            found |= {reference: shown[reference.key] for reference in reachable if reference.key in shown}
+            found |= {each: shown[key] for each in reachable if (key := normalize_key(model, each.key)) in shown}
     return found
 
 
@@ -72,7 +72,8 @@ def _load(request: HttpRequest, site: Any, model: type[Model], keys: set[str]) -
     for row in rows:
         if model_admin.has_view_or_change_permission(request, row):
             url = admin_page(site, model, "change", quote(row.pk))
-            yield str(plain_key(row, meta.pk)), ShownObject(str(capfirst(meta.verbose_name)), str(row), url)
+            key = normalize_key(model, plain_key(row, meta.pk))
+            yield key, ShownObject(str(capfirst(meta.verbose_name)), str(row), url)
 
 
 def admin_page(site: Any, model: type[Model], view: str, *arguments: Any) -> str:
@@ -87,7 +88,8 @@ def admin_page(site: Any, model: type[Model], view: str, *arguments: Any) -> str
 
 def picker_context(request: HttpRequest, site: Any, field: Any) -> dict[str, Any]:
     """Return what a form shows beside the field for a model: a link to a list to choose from, and the chosen row."""
-    model, key = field.field.model, str(field.value() or "").strip()
+    model, key = field.field.model, str(field.value() or "")
+    key = key if field.field.is_exact_key(key) else key.strip()
     may_choose = site.is_registered(model) and site.get_model_admin(model).has_view_or_change_permission(request)
     reference = Reference((), model, key, router.db_for_write(model))
     return {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partial
 
 from django.conf import settings
 from django.core.mail import EmailMessage
@@ -16,11 +17,15 @@ from django_dhara.mail.delivery import send_without_queue
 
 
 def enabled() -> dict[str, Callable[[Alert], None]]:
-    """Return the channels that this project uses, by name."""
+    """Return the channels that this project uses, by name.
+
+    Each email address is a channel of its own, because Django reports no error if a server refuses only some of a
+    message's recipients.
+    """
     options = project.read_with_fallbacks()
     channels = {
         "signal": signals.attention_changed.has_listeners() and send_signal,
-        "mail": options.alert_emails and send_mail,
+        **{f"mail to {address}": partial(send_mail, address) for address in options.alert_emails},
         "webhook": options.alert_webhook_url and send_to_webhook,
     }
     return {name: send for name, send in channels.items() if callable(send)}
@@ -36,10 +41,9 @@ def send_signal(alert: Alert) -> None:
             raise response
 
 
-def send_mail(alert: Alert) -> None:
+def send_mail(address: str, alert: Alert) -> None:
     subject = f"{settings.EMAIL_SUBJECT_PREFIX}{wording.build_subject(alert)}"
-    recipients = project.read_with_fallbacks().alert_emails
-    send_without_queue(EmailMessage(subject, wording.build_text(alert), settings.SERVER_EMAIL, recipients))
+    send_without_queue(EmailMessage(subject, wording.build_text(alert), settings.SERVER_EMAIL, [address]))
 
 
 def send_to_webhook(alert: Alert) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
+from itertools import groupby
 from threading import Thread
 from time import monotonic
 
@@ -87,8 +88,13 @@ class Alerter(_ThreadedService):
         try:
             watch.check(self._database, turn)
         finally:
-            for channel in outbox.find_due_channels(self._database) & channels.enabled().keys():
-                self._start(channel, partial(outbox.deliver, self._database, channel, self._pause))
+            due = sorted(outbox.find_due_channels(self._database) & channels.enabled().keys())
+            for kind, names in groupby(due, lambda name: name.partition(" ")[0]):  # all mail shares one thread
+                self._start(kind, partial(self._deliver, list(names)))
+
+    def _deliver(self, names: list[str]) -> None:
+        for channel in names:
+            outbox.deliver(self._database, channel, self._pause)
 
 
 class Heartbeat(_ThreadedService):

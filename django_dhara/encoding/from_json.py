@@ -99,7 +99,8 @@ def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: 
     _, new_note = typed.convert(converted_previous, annotation, root, Walk(2**31)) or (None, None)
     # When comparing the old and new values, allow harmless differences: a list that becomes a tuple, or equal times
     # with different time zone names.
-    if _types_in(new_note) != _types_in(note) and converted_previous != previous_value:
+    is_equal = converted_previous == previous_value and _models_in(new_note) >= _models_in(note)
+    if _types_in(new_note) != _types_in(note) and not is_equal:
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
             "new value would lose them; make the annotation more specific, or pass the new value from Python"
@@ -120,6 +121,16 @@ def _types_in(note: typed.Note) -> Any:
             items = [_types_in(inner) for inner in notes]
             return ["list", *(items[:1] if all(item == items[0] for item in items) else items)]
     return [_types_in(inner) for inner in note] if isinstance(note, list) else note
+
+
+def _models_in(note: typed.Note) -> set[str]:
+    """Return the models in a note. Comparing values is not enough, because a proxy's instance equals its model's."""
+    match note:
+        case ["model", str(label), _]:
+            return {label.removeprefix(typed.ONE_OF_SEVERAL)}
+        case dict() | list():
+            return set().union(*map(_models_in, note.values() if isinstance(note, dict) else note))
+    return set()
 
 
 def _are_identical(first: Any, second: Any) -> bool:

@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Context, Decimal
 from itertools import islice
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ValidationError
 from django.db.models import Model
+from django.utils.timezone import is_naive, make_aware
 
 from django_dhara.encoding.payload import Encoded
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note
@@ -44,7 +50,20 @@ def object_name(model: type[Model], key: object) -> str:
     meta: Any = model._meta.concrete_model._meta  # type: ignore[union-attr]  # noqa: SLF001
     while meta.pk.remote_field and meta.pk.remote_field.parent_link:
         meta = meta.pk.related_model._meta.concrete_model._meta  # noqa: SLF001
-    return f"{meta.label_lower}:{key}"
+    return f"{meta.label_lower}:{normalize_key(model, key)}"
+
+
+def normalize_key(model: type[Model], key: object) -> str:
+    """Return the same text for all spellings of a primary key. An instance keeps the one that it was created with."""
+    with suppress(ValidationError, ArithmeticError, TypeError, ValueError):  # the field cannot hold this key
+        match model._meta.pk.to_python(key):  # noqa: SLF001
+            case datetime() as moment if settings.USE_TZ:
+                return (make_aware(moment) if is_naive(moment) else moment).astimezone(UTC).isoformat()
+            case Decimal() as number:
+                return str(number.normalize(Context(1000)))
+            case UUID() | int() as value:
+                return str(value)
+    return str(key)
 
 
 def find_references(args: Sequence[Any], kwargs: dict[str, Any], types: Any) -> Iterator[Reference]:

@@ -130,6 +130,15 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
 _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
 
 
+def recent_history(alias: str, backend: str | None) -> History:
+    """Return the last five minutes by queue and function, without points and workers. See `history`."""
+    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+        filters = {"backend": backend, "queue": None, "function": None, "worker": None}
+        window = _Window.now(execute, RANGES["5m"], filters)
+        [pairs] = _read_tallies(execute, window, (("queue", "function"),))
+    return History(window.range, window.ends, [], dict(sorted(pairs.items())), {})
+
+
 def summarize_period(execute: Execute) -> bool:
     """Store the summary of one period that lacks it, and return whether there was such a period."""
     window = _Window.now(execute, RANGES["24h"], dict.fromkeys(("backend", "queue", "function", "worker")))

@@ -80,7 +80,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     data.hides_sessions = bool(load_section(data.slow, "holders", lambda: current.hides_sessions(alias)))
     recent_history = data.past
     if range_ != RANGES["5m"]:
-        recent_history = load_section(data.slow, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
+        recent_history = load_section(data.slow, "lately", lambda: aggregates.recent_history(alias, backend))
     current_state = (data.standing, data.waiting, data.workers)
     facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent_history, data.agenda, data.held)
     data.facts, data.attention = facts, problems.find_attention_items(facts)

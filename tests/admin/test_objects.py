@@ -1,15 +1,23 @@
 """From an object to its tasks, and from a task to its objects."""
 
+import json
 import re
 from dataclasses import dataclass
 from html import unescape
+from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
+from django.apps import apps
 from django.contrib import admin
-from django.db import connection
+from django.db import connection, models
+from django.test.utils import isolate_apps
 
 from django_dhara import Unique, enqueue_many, every, on, publish, revive, schedules, search, task
+from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import tasks_link
+from django_dhara.admin.objects import load_objects
+from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.database import sql
 from django_dhara.encoding import objects
 from django_dhara.models import Task
@@ -233,3 +241,52 @@ def test_a_form_offers_the_list_of_a_model_to_those_who_may_view_it(tea, may_vie
     response = client.get(f"{LIST}{result.id}/edit/")
     picker = 'id="lookup_id_argument-product" href="/admin/shop/product/"'
     assert (picker in response.text, "Tea" in shown(response)) == (may_view, may_view)
+
+
+@pytest.mark.parametrize("spell", [lambda key: key.hex, lambda key: str(key).upper()])
+def test_an_instance_is_found_and_named_however_its_key_was_spelled(spell, admin_user):
+    site = admin.AdminSite("parcels")
+    site.register(Parcel)
+    result = handle.enqueue(Parcel.objects.create(pk=(key := spell(uuid4()))))
+    assert follow_link(Parcel.objects.get()) == {result.id}
+    [named] = load_objects(SimpleNamespace(user=admin_user), site, [objects.Reference((), Parcel, key, None)]).values()
+    assert named.name == str(Parcel.objects.get())
+
+
+@pytest.mark.parametrize(
+    ("field", "spellings"),
+    [
+        (models.DecimalField(max_digits=5, decimal_places=2), ["1.5", "1.50"]),
+        (models.DecimalField(max_digits=5, decimal_places=2), ["100", "100.00", 100]),
+        (models.DateTimeField(), ["2026-01-01T12:00:00+02:00", "2026-01-01T10:00:00+00:00", "2026-01-01 10:00Z"]),
+        (models.IntegerField(), ["0099", 99]),
+    ],
+)
+def test_equal_keys_have_one_spelling_in_the_index(field, spellings):
+    model = SimpleNamespace(_meta=SimpleNamespace(pk=field))
+    assert len({objects.normalize_key(model, each) for each in spellings}) == 1
+
+
+@task
+def shelve(shelf: Shelf): ...
+
+
+@pytest.mark.parametrize(("text", "key"), [(" a", " a"), ('"a"', '"a"'), ("[a", "[a"), ("a  ", "a")])
+def test_a_form_takes_a_key_as_the_picker_enters_it(text, key):
+    Shelf.objects.bulk_create(Shelf(code) for code in ("a", " a", '"a"', "[a"))
+    form = ArgumentsForm(shelve, {"argument-shelf": text})
+    assert (form.errors, form.cleaned_data["shelf"].pk) == ({}, key)
+
+
+@isolate_apps("example_project.shop")
+def test_an_edit_does_not_turn_a_proxy_into_its_model(tea, monkeypatch):
+    class Offer(Product):
+        class Meta:
+            app_label, proxy = "shop", True
+
+    monkeypatch.setitem(apps.all_models["shop"], "offer", Offer)
+    other = Product.objects.create(name="Coffee", price=1)
+    stock.enqueue(Offer.objects.get(pk=tea.pk))
+    stored = StoredCall(stock, stock.module_path, json.dumps(Task.objects.get().payload))
+    form = ArgumentsForm(stock, {"argument-product": str(other.pk)}, stored)
+    assert "make the annotation more specific" in form.errors["product"][0]

@@ -160,7 +160,7 @@ def test_the_overview_makes_few_queries_and_none_without_a_limit(client, afterno
     with CaptureQueriesContext(connection) as made:
         client.get(OVERVIEW)
     ours_ = [query["sql"] for query in made if "dhara_" in query["sql"] and "FROM" in query["sql"]]
-    assert len(ours_) <= 22
+    assert len(ours_) <= 24
     limits = sum("set_config('statement_timeout'" in query["sql"] for query in made)
     assert limits >= 2 * 7
 
@@ -176,7 +176,7 @@ def test_a_part_that_takes_too_long_is_left_out_and_the_rest_shown(client, after
     def slow(*arguments):
         raise stats.TooSlow
 
-    monkeypatch.setattr("django_dhara.stats.aggregates.history", slow)
+    monkeypatch.setattr("django_dhara.stats.aggregates._read_tallies", slow)
     seen = shown(client.get(OVERVIEW))
     assert "Some data is missing, because loading it took more than a second." in seen
     assert "Queue reports is paused" in seen

@@ -263,7 +263,7 @@ def test_a_check_that_is_too_slow_sends_no_all_clear(webhook, monkeypatch, caplo
 
     a_minute(failed=9)
     check()
-    monkeypatch.setattr(stats.aggregates, "history", too_slow)
+    monkeypatch.setattr(stats.aggregates, "_read_tallies", too_slow)
     check()
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], [])
     assert "Alerts may be missing" in caplog.text
@@ -309,11 +309,23 @@ def test_an_invalid_url_is_refused_without_showing_it(url):
     assert [problem.message for problem in problems] == ["must be a URL that starts with https:// or http://."] * 2
 
 
+@pytest.mark.parametrize("reply", ["451 greylisted", "550 no such user"])
+def test_mail_is_retried_for_the_one_recipient_that_was_refused(webhook, smtp, settings, caplog, reply):
+    settings.DHARA |= {"ALERT_EMAILS": ["ops@example.com", "grey@example.com"]}
+    smtp.replies["grey@example.com"] = reply
+    a_backlog()
+    check()
+    assert (smtp.recipients, "(mail to grey@example.com) will be tried" in caplog.text) == ([["ops@example.com"]], True)
+    AlertMessage.objects.update(due_at=Now())
+    check()
+    assert smtp.recipients == [["ops@example.com"], ["grey@example.com"]]
+
+
 def test_the_command_tries_each_channel(webhook, smtp, settings):
     settings.DHARA |= {"ALERT_EMAILS": ["ops@example.com"]}
     settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"HEARTBEAT_URL": webhook.url}}}
     call_command("dhara_alert", stdout=(output := StringIO()))
-    assert output.getvalue() == "mail: sent\nwebhook: sent\nheartbeat of default: sent\n"
+    assert output.getvalue() == "mail to ops@example.com: sent\nwebhook: sent\nheartbeat of default: sent\n"
     assert (webhook.posted[0]["is_test"], AlertState.objects.count()) == (True, 0)
     assert "This is a test" in parse(smtp.received[0])["Subject"]
     smtp.replies["DATA"] = "554 no"

@@ -87,7 +87,7 @@ def test_hovering_over_a_chart_shows_its_values(browse, afternoon):
         page.hover("#dhara-chart-latency rect.dhara-hit >> nth=30")
         told = page.locator("#dhara-chart-latency .dhara-readout").inner_text()
         assert told.count("·") == 2
-        assert "p99" in told
+        assert "p95" in told
         assert page.locator("#dhara-chart-latency rect.dhara-hit title").nth(30).inner_html() == told
         page.mouse.move(5, 5)
         assert page.locator("#dhara-chart-latency .dhara-readout").inner_text() == ""

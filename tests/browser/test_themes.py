@@ -127,7 +127,7 @@ def defects():
     axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs axe-playwright-python").Axe()
 
     def find(page):
-        if not page.locator(".dhara-nav [aria-current]").is_visible():
+        if page.locator(".dhara-nav [aria-current], #nav-sidebar [aria-current]").locator("visible=true").count() != 1:
             return ["no navigation"]
         frames = "[...document.querySelectorAll('html, .results')]"
         overflow = page.evaluate(f"Math.max(...{frames}.map((frame) => frame.scrollWidth - frame.clientWidth))")

@@ -124,7 +124,7 @@ class QueueAdmin(DetailAdmin):
         """
         key_parts = queue_data.parse_key(key)
         alias = queue_data.database_for_backend(key_parts[0]) if key_parts else None
-        queues = queue_data.load_queues(alias or databases.selected_alias(request))
+        queues = queue_data.load_queues(alias or databases.selected_alias(request), key_parts and key_parts[1])
         return queues, queues.find(key_parts) if key_parts else None
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:

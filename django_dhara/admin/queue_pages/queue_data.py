@@ -151,11 +151,11 @@ def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
             yield alias, database, names
 
 
-def load_queues(database: str) -> QueueData:
+def load_queues(database: str, history_of: str | None = None) -> QueueData:
     """Load the queues of a database.
 
     A queue is included if it is listed in TASKS, has unfinished tasks, has ever been paused, or was served by a worker
-    in the last day.
+    in the last day. With `history_of`, only the queue of that name gets its statistics, which are the slowest part.
     """
     data = QueueData(database, databases.now(database))
     queues_by_backend, pause_times = configured_queues(database), _load_pause_times(database)
@@ -168,7 +168,7 @@ def load_queues(database: str) -> QueueData:
     names = {*backlogs, *active_counts, *pause_times, *(recently_served or ()), *configured}
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*queues_by_backend, *(backend for backend, _ in names)}:
-        read_series = partial(stats.series, database, backend, RANGES["1h"], "queue")
+        read_series = partial(stats.series, database, backend, RANGES["1h"], "queue", queue=history_of)
         series[backend] = load_section(data.slow, "past", read_series) or {}
         names |= {(backend, queue) for queue in series[backend]}
     workers = load_section(data.slow, "workers", lambda: stats.workers(database, None)) or []

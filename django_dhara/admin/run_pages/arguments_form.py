@@ -10,7 +10,7 @@ from typing import Any
 
 from django import forms
 from django.core.exceptions import ValidationError
-from django.db.models import Model
+from django.db.models import CharField, Model, TextField
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -32,7 +32,7 @@ from django_dhara.admin.run_pages.functions import describe
 from django_dhara.commands.definition import check_input
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
 from django_dhara.encoding.calls import encode_call
-from django_dhara.encoding.jsonb import compact
+from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS, compact
 from django_dhara.encoding.restore import restore
 from django_dhara.encoding.user_text import UnclearText
 from django_dhara.enqueue.rows import build_row
@@ -146,6 +146,14 @@ class ArgumentField(forms.CharField):
     def takes_model(self) -> bool:
         return self.model is not None
 
+    def is_exact_key(self, text: str) -> bool:
+        """Return whether a row has this very text as its key, including any spaces or quotes around it."""
+        if not self.model or not isinstance(self.model._meta.pk, CharField | TextField):  # noqa: SLF001
+            return False
+        is_unclear = text != text.strip() or text.startswith(('"', "[")) or self.input.means_none(text)
+        rows = self.model._base_manager  # noqa: SLF001
+        return is_unclear and not UNSTORABLE_CHARACTERS.search(text) and rows.filter(pk=text).exists()
+
     def clean(self, value: Any) -> Any:
         try:
             if self.stored and self.is_kept(value):
@@ -153,6 +161,8 @@ class ArgumentField(forms.CharField):
             text = _with_newlines(super().clean(value))
             if self.initial.count("\r\n") == self.initial.count("\n") > 0:  # browsers send all line breaks alike
                 text = text.replace("\n", "\r\n")
+            if text and self.is_exact_key(text):
+                return self._convert(text)
             return self._convert(self.input.to_json(text)) if text.strip() else self._empty_value()
         except InvalidEdit as error:
             raise ValidationError(error.detail) from None
