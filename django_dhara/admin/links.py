@@ -101,7 +101,8 @@ class Links:
             ),
             "unheard": (self._build_url("event_changelist", {}), _("Events")),
             **dict.fromkeys(
-                ("no_workers", "unserved", "held_unserved", "limit_unknown"), (self.workers(), _("Workers"))
+                ("no_workers", "not_rescued", "unserved", "held_unserved", "limit_unknown"),
+                (self.workers(), _("Workers")),
             ),
             **dict.fromkeys(
                 ("line_behind", "pause_forgotten", "limit_paused", "keys_paused"),

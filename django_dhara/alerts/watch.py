@@ -35,6 +35,7 @@ _NEEDED_FOR = {
     "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "unheard"),
     "limits": get_args(Reason),
     "died": ("dead",),
+    "leases": ("not_rescued",),
     "holders": ("snapshot",),
 }
 

@@ -32,6 +32,7 @@ MAX_LISTED = 15
 #: What to do about each kind of problem. Some descriptions say that themselves.
 REMEDIES: dict[Kind, Callable[[], str]] = {
     "no_workers": lambda: _("Start workers. Their log says why they stopped."),
+    "not_rescued": lambda: _("Start a worker without --no-reap."),
     "unserved": lambda: _("Check the workers' --queues and --exclude-queues."),
     "held_unserved": lambda: _("Check the workers' --queues and --exclude-queues."),
     "behind": lambda: _("Add workers, or look for slow functions on the queue's page."),

@@ -259,8 +259,9 @@ def _check_object(value: Value) -> Value:
         key = ""
     if not key:
         raise _InvalidTerm(_("“%s” is not an object. Use its app, model and id, as in shop.order:26.") % value.text)
-    allowed = {each.lower() for each in project.read_with_fallbacks().searchable_models}
-    if redaction.is_redacting() and name.partition(":")[0] not in allowed:
+    listed = {each.lower() for each in project.read_with_fallbacks().searchable_models}
+    allowed = {object_name(each, "") for each in apps.get_models() if each._meta.label_lower in listed}  # noqa: SLF001
+    if redaction.is_redacting() and f"{name.partition(':')[0]}:" not in allowed:
         message = _('Arguments are redacted. To allow this search, add %s to DHARA["SEARCHABLE_MODELS"].')
         raise _InvalidTerm(message % name.partition(":")[0])
     return Value(name) if _PLAIN.fullmatch(name.replace(":", "")) else Value(name, exact=True)

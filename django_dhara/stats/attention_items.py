@@ -14,7 +14,7 @@ from django_dhara.stats import held_problems
 Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
     "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
-    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held_problems.Reason,
+    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", "not_rescued", held_problems.Reason,
 ]  # fmt: skip
 
 #: The maximum number of items of one kind that are listed individually.
@@ -55,7 +55,10 @@ def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
 
 
 _OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
-    "no_workers": lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
+    **dict.fromkeys(
+        ("no_workers", "not_rescued"),
+        lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
+    ),
     "unserved": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "behind": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "paused": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),

@@ -14,9 +14,10 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
+from django.conf import settings
 from django.db.models import Count
 
-from django_dhara.conf import Options
+from django_dhara.conf import Options, read_options
 from django_dhara.database import sql
 from django_dhara.database.schema import missing_migrations
 from django_dhara.database.sql import skip_scan
@@ -26,6 +27,7 @@ from django_dhara.operate import fleet
 from django_dhara.stats import rules
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.steps.waiting import DISTANT_FUTURE
+from django_dhara.tasks.backends import configured_databases
 
 #: Task counts are capped at this number, so that counting stays fast on large tables. The admin shows a capped count as
 #: "10,000+".
@@ -316,6 +318,18 @@ def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -
     """Return the number of runs that should have been rescued by now, and the seconds since the first lease expired."""
     [(number, seconds)] = execute(_OVERDUE_LEASES, {"backend": backend, "seconds": rules.overdue_seconds(options)})
     return number, seconds
+
+
+def overdue_leases(alias: str, backend: str | None) -> dict[str, tuple[int, float]]:
+    """Return `count_overdue_leases()` for one backend, or for all that TASKS has in this database."""
+    parameters: Any = getattr(settings, "TASKS", {})
+    backends = {
+        name: read_options(name, parameters[name].get("OPTIONS", {}))
+        for name, database in configured_databases()
+        if database == alias and backend in (None, name)
+    }
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        return {name: count_overdue_leases(execute, name, options) for name, options in backends.items()}
 
 
 class DeadTasks(NamedTuple):

@@ -81,8 +81,9 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     recent_history = data.past
     if range_ != RANGES["5m"]:
         recent_history = load_section(data.slow, "lately", lambda: aggregates.recent_history(alias, backend))
-    current_state = (data.standing, data.waiting, data.workers)
-    facts = Facts(now, range_, data.past, *current_state, dead_tasks, holders, recent_history, data.agenda, data.held)
+    overdue = load_section(data.slow, "leases", lambda: current.overdue_leases(alias, backend))
+    current_state = (data.standing, data.waiting, data.workers, dead_tasks, holders)
+    facts = Facts(now, range_, data.past, *current_state, recent_history, data.agenda, data.held, overdue)
     data.facts, data.attention = facts, problems.find_attention_items(facts)
     return data
 

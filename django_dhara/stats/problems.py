@@ -5,9 +5,9 @@ This module runs no queries. It uses the data that `aggregates`, `current`, `sch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -47,13 +47,17 @@ class Facts:
     lately: History | None
     agenda: schedules.ScheduleOverview | None = None
     held_tasks: Sequence[held_problems.HeldSummary] | None = None
+    #: For each backend, the number of runs that nobody rescues, and the seconds since the first lease expired.
+    overdue: Mapping[str, tuple[int, float]] | None = None
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
     """Return the problems that need attention, most severe first."""
     all_items: list[AttentionItem] = []
     for check in _checks():
-        items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
+        items = sorted(
+            map(_with_backend, check(facts)), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now)
+        )
         all_items.extend(truncate_items(items))
     return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
 
@@ -62,7 +66,7 @@ def find_each_problem(facts: Facts) -> Iterator[AttentionItem]:
     """Yield all problems, without leaving any out. Each missing worker and each function with dead tasks is one."""
     for check in _checks():
         if check not in (_check_dead_tasks, _check_missing_workers):
-            yield from check(facts)
+            yield from map(_with_backend, check(facts))
     is_capped = sum(group.number for group in facts.died or ()) >= DEPTH_LIMIT
     for group in facts.died or ():
         yield from _check_dead_tasks(replace(facts, died=[group]), is_capped=is_capped)
@@ -71,9 +75,18 @@ def find_each_problem(facts: Facts) -> Iterator[AttentionItem]:
             yield replace(item, subject=str(worker.id))
 
 
+def _with_backend(item: AttentionItem) -> AttentionItem:
+    """Name the backend, unless it is the one that a command uses without `--backend`."""
+    if item.backend in ("", "default"):
+        return item
+    addition = _("The backend is %s.") % isolate_name(item.backend)
+    return replace(item, sentence=f"{item.sentence} {addition}")
+
+
 def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
     return (
         _check_queues,
+        _check_overdue_leases,
         _check_current_failures,
         _check_past_failures,
         _check_dead_tasks,
@@ -267,6 +280,18 @@ def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[Atte
     yield AttentionItem(
         "dead", "warning", message, min(group.first for group in facts.died), function=function, number=number
     )
+
+
+def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
+    for backend, (number, seconds) in (facts.overdue or {}).items():
+        if number:
+            message = ngettext(
+                "%s running task has lost its worker, and no other worker is rescuing it.",
+                "%s running tasks have lost their workers, and no other worker is rescuing them.",
+                number,
+            ) % format_number(number)
+            since = facts.now - timedelta(seconds=seconds)
+            yield AttentionItem("not_rescued", "harm", message, since, backend, number=number)
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:

@@ -27,6 +27,7 @@ from django_dhara.humanize import (
     isolate_name,
 )
 from django_dhara.models import Queue, Task, Worker
+from django_dhara.tasks.backends import configured_databases
 from example_project.urls import urlpatterns as ours
 from tests.support.admin import a_client, second_database, shown  # noqa: F401
 from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
@@ -160,7 +161,7 @@ def test_the_overview_makes_few_queries_and_none_without_a_limit(client, afterno
     with CaptureQueriesContext(connection) as made:
         client.get(OVERVIEW)
     ours_ = [query["sql"] for query in made if "dhara_" in query["sql"] and "FROM" in query["sql"]]
-    assert len(ours_) <= 24
+    assert len(ours_) <= 24 + len(list(configured_databases()))
     limits = sum("set_config('statement_timeout'" in query["sql"] for query in made)
     assert limits >= 2 * 7
 

@@ -112,6 +112,15 @@ def test_the_level_selects_the_problems(webhook, settings, level, kinds):
     assert webhook.kinds("began") == kinds
 
 
+def test_a_run_that_nobody_rescues_is_critical_and_its_backend_is_named(webhook, settings):
+    settings.DHARA |= {"ALERT_LEVEL": "critical"}
+    settings.TASKS = {**settings.TASKS, "second": settings.TASKS["default"]}
+    a_task("RUNNING", backend="second", lease_until=ago(3600))
+    check()
+    assert webhook.kinds("began") == ["not_rescued"]
+    assert "no other worker is rescuing it. The backend is `second`." in webhook.posted[0]["text"]
+
+
 def test_names_stay_text_and_no_argument_or_error_is_sent(webhook, smtp, settings):
     settings.DHARA |= {"ALERT_EMAILS": [("Ops", "ops@example.com")]}
     name = "a`\nBcc: x@example.com <!channel> \u2069@all [x](y)"

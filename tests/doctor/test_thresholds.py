@@ -118,7 +118,7 @@ def test_a_lost_worker_is_forgotten(offset):
 
 def test_a_lease_is_overdue(offset):
     a_task("RUNNING", lease_until=ago(rules.overdue_seconds(backend_of(add).settings) + offset))
-    assert doctor_finds("D086") == health_fails("reaper") == (offset > 0)
+    assert doctor_finds("D086") == health_fails("reaper") == overview_shows("not_rescued") == (offset > 0)
 
 
 def test_a_schedule_is_late(offset):
