@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 #: The size limit for the copies of the recipient list and the subject that are shown in the admin.
 MAX_SHOWN_BYTES = 1000
+#: With `keep_summary`, support searches for any of the recipients. This is enough for a few thousand.
+MAX_KEPT_BYTES = 100_000
 #: The backends that are known to build the MIME message.
 _MIME_BACKENDS = (SMTPBackend, console.EmailBackend, locmem.EmailBackend)
 
@@ -99,7 +101,8 @@ class EmailBackend(BaseEmailBackend):
                 _reject_newlines(address)
                 check_address(address)
             summary = {"to": ", ".join(map(str, message.recipients())), "subject": str(message.subject)}
-            kwargs = {name: clean_text(value, max_bytes=MAX_SHOWN_BYTES) for name, value in summary.items()}
+            max_bytes = MAX_KEPT_BYTES if self.options.get("keep_summary") else MAX_SHOWN_BYTES
+            kwargs = {name: clean_text(value, max_bytes=max_bytes) for name, value in summary.items()}
             calls.append(Call(task, (), {**kwargs, "mailer": self.mailer}, private=text))
         return calls
 

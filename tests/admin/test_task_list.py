@@ -772,3 +772,15 @@ def test_the_duration_is_that_of_the_last_run_or_of_all_runs_of_a_durable_task(d
     a_step(tasks[3], "charge")
     durations = {each.id: each.duration for each in a_client("view_task").get(LIST).context["cl"].rows}
     assert [durations[task.id] for task in tasks] == ["20 s", "20 s", "", "40 s", "2.0 h", ""]
+
+
+@pytest.mark.parametrize(("state", "step_state"), [("COMPLETED", "DONE"), ("CANCELED", "OPEN")])
+def test_a_sleep_ends_at_its_deadline_or_when_its_task_is_canceled(db, state, step_state):
+    task, client = (
+        a_task(state, started_at=ago(100), attempted_at=ago(99), snoozed=1, finished_at=ago(10)),
+        a_client("view_task"),
+    )
+    columns = {"deadline": ago(10), "ended_at": ago(3)} if step_state == "DONE" else {"deadline": ago(-3600)}
+    a_step(task, "nap", "SLEEP", step_state, age=47, **columns)
+    assert re.search(r"nap.*\b37\ss", shown(client.get(f"{LIST}{task.id}/change/")), re.DOTALL)
+    assert [row.duration for row in client.get(LIST).context["cl"].rows] == ["1.5 min"]

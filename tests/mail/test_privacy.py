@@ -87,6 +87,12 @@ def test_only_the_email_backend_can_enqueue_a_message(db, task):
     assert run_once().state == "DEAD"
 
 
+def test_keep_summary_keeps_a_long_list_of_recipients(smtp, configure):
+    configure(keep_summary=True)
+    send(to=(addresses := [f"user{number}@example.com" for number in range(500)]))
+    assert Row.objects.get().payload["kwargs"]["to"].split(", ") == addresses
+
+
 @pytest.mark.parametrize("keeps", [False, True])
 def test_keep_summary_keeps_the_recipients_and_the_subject_but_not_the_content(smtp, configure, keeps):
     configure(keep_summary=keeps)

@@ -304,7 +304,7 @@ def test_a_running_bulk_change_is_kept_for_a_day_with_zero_retention(db):
 def test_the_pruner_also_prunes_bulk_changes(execute):
     BulkChange.objects.create(verb="revive", changed_at=ago(100 * 86_400))
     pruner = maintenance.Pruner("default", "default", options())
-    for _turn in range(6):
+    for _job in list(pruner._jobs):
         pruner.tick(execute)
     assert not BulkChange.objects.exists()
 

@@ -295,7 +295,7 @@ def _duration_cell(task: Any, *, is_durable: bool) -> str:
     """Return how long the last run has taken. For a durable task, that is the time since its first run started."""
     started_at = task.started_at if is_durable else task.attempted_at
     # A canceled task may have been waiting for a retry, so its end is not that of a run.
-    if not started_at or task.state == State.CANCELED or (task.state in QUEUED and not is_durable):
+    if not started_at or (task.state in (*QUEUED, State.CANCELED) and not is_durable):
         return ""
     return format_short_time(max(((task.finished_at or task.now) - started_at).total_seconds(), 0))
 

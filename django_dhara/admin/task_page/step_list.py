@@ -207,8 +207,8 @@ def _status(data: TaskData, step: DisplayedStep, *, has_failed: bool) -> tuple[s
 
 
 def _describe_duration(data: TaskData, step: DisplayedStep) -> SafeString | str:
-    if step.ended_at:
-        seconds = (step.ended_at - step.started_at).total_seconds()
+    if ended_at := _find_end(data, step):
+        seconds = (ended_at - step.started_at).total_seconds()
         return format_duration(seconds) if seconds > 0 else ""  # an early message has no duration
     if not _is_current_wait(data, step):
         return ""
@@ -240,7 +240,14 @@ def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> Called
 def _span(data: TaskData, step: DisplayedStep) -> tuple[datetime, datetime | None]:
     """Return when a step began and ended. One that is going on lasts until now, and an abandoned one has no end."""
     is_going_on = _is_current_wait(data, step) or (step.kind == StepKind.EACH and data.task.state == State.RUNNING)
-    return step.started_at, step.ended_at or (data.now if is_going_on else None)
+    return step.started_at, _find_end(data, step) or (data.now if is_going_on else None)
+
+
+def _find_end(data: TaskData, step: DisplayedStep) -> datetime | None:
+    """Return when a step ended. A wait lasts until its deadline at most, although only the next run stores its end."""
+    is_canceled_wait = data.task.state == State.CANCELED and step.kind in WAIT_KINDS
+    end: datetime | None = step.ended_at or (data.task.finished_at if is_canceled_wait else None)
+    return end and min(end, step.deadline or end)
 
 
 def _span_of_task(data: TaskData, task: Any) -> tuple[datetime | None, datetime | None]:
