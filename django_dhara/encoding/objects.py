@@ -18,7 +18,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db.models import Model
-from django.utils.timezone import is_naive, make_aware
+from django.utils.timezone import get_default_timezone, is_naive, make_aware
 
 from django_dhara.encoding.payload import Encoded
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note
@@ -58,7 +58,8 @@ def normalize_key(model: type[Model], key: object) -> str:
     with suppress(ValidationError, ArithmeticError, TypeError, ValueError):  # the field cannot hold this key
         match model._meta.pk.to_python(key):  # noqa: SLF001
             case datetime() as moment if settings.USE_TZ:
-                return (make_aware(moment) if is_naive(moment) else moment).astimezone(UTC).isoformat()
+                aware = make_aware(moment, get_default_timezone()) if is_naive(moment) else moment
+                return aware.astimezone(UTC).isoformat()
             case Decimal() as number:
                 return str(number.normalize(Context(1000)))
             case UUID() | int() as value:

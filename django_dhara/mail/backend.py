@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 #: The size limit for the copies of the recipient list and the subject that are shown in the admin.
 MAX_SHOWN_BYTES = 1000
-#: With `keep_summary`, support searches for any of the recipients. This is enough for a few thousand.
-MAX_KEPT_BYTES = 100_000
 #: The backends that are known to build the MIME message.
 _MIME_BACKENDS = (SMTPBackend, console.EmailBackend, locmem.EmailBackend)
 
@@ -91,19 +89,22 @@ class EmailBackend(BaseEmailBackend):
 
     def _build_calls(self, task: Task, messages: Sequence[EmailMessage]) -> list[Call]:
         from django_dhara.tasks import Call
+        from django_dhara.tasks.backends import dhara_backends
 
         task, check_address = self.configure(task), _address_validator(self.mailer)
         needs_mime = issubclass(options.wrapped_class(self.mailer), _MIME_BACKENDS)
-        calls = []
+        calls, max_recipient_bytes = [], MAX_SHOWN_BYTES
+        if self.options.get("keep_summary"):  # support searches for any of the recipients
+            limit = min((each.settings.max_payload_bytes for each in dhara_backends()), default=0)  # of any shard
+            max_recipient_bytes = max(limit // 10, MAX_SHOWN_BYTES)
         for message in messages:
             text = content.dump(message, needs_mime=needs_mime)
             for address in (message.from_email, *message.recipients()):
                 _reject_newlines(address)
                 check_address(address)
-            summary = {"to": ", ".join(map(str, message.recipients())), "subject": str(message.subject)}
-            max_bytes = MAX_KEPT_BYTES if self.options.get("keep_summary") else MAX_SHOWN_BYTES
-            kwargs = {name: clean_text(value, max_bytes=max_bytes) for name, value in summary.items()}
-            calls.append(Call(task, (), {**kwargs, "mailer": self.mailer}, private=text))
+            to = clean_text(", ".join(map(str, message.recipients())), max_bytes=max_recipient_bytes)
+            subject = clean_text(str(message.subject), max_bytes=MAX_SHOWN_BYTES)
+            calls.append(Call(task, (), {"to": to, "subject": subject, "mailer": self.mailer}, private=text))
         return calls
 
     def _enqueue(self, calls: Sequence[Call]) -> int:

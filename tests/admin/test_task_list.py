@@ -88,7 +88,7 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
     an_attempt(task, message="the first one")
     an_attempt(task, message="mailbox full\nand more")
     seen = shown(client.get(LIST))
-    assert "✕ Dead send(1) shop.tasks Refused: mailbox full email priority 7 5/5 ended 10 min ago 2 h old" in seen
+    assert "✕ Dead send(1) shop.tasks · Refused: mailbox full email priority 7 5/5 ended 10 min ago 2 h old" in seen
 
 
 @pytest.mark.fast
@@ -784,3 +784,5 @@ def test_a_sleep_ends_at_its_deadline_or_when_its_task_is_canceled(db, state, st
     a_step(task, "nap", "SLEEP", step_state, age=47, **columns)
     assert re.search(r"nap.*\b37\ss", shown(client.get(f"{LIST}{task.id}/change/")), re.DOTALL)
     assert [row.duration for row in client.get(LIST).context["cl"].rows] == ["1.5 min"]
+    a_step(task, "abandoned", "MESSAGE", "OPEN", age=7210)
+    assert client.get(f"{LIST}{task.id}/change/").context["steps"][0].duration == ""

@@ -93,6 +93,12 @@ def test_keep_summary_keeps_a_long_list_of_recipients(smtp, configure):
     assert Row.objects.get().payload["kwargs"]["to"].split(", ") == addresses
 
 
+def test_keep_summary_does_not_make_a_message_too_large(smtp, configure, settings):
+    configure(keep_summary=True)
+    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"MAX_PAYLOAD_BYTES": 5000}}}
+    assert send(to=[f"user{number}@example.com" for number in range(500)]) == 1
+
+
 @pytest.mark.parametrize("keeps", [False, True])
 def test_keep_summary_keeps_the_recipients_and_the_subject_but_not_the_content(smtp, configure, keeps):
     configure(keep_summary=keeps)

@@ -244,8 +244,10 @@ def _span(data: TaskData, step: DisplayedStep) -> tuple[datetime, datetime | Non
 
 
 def _find_end(data: TaskData, step: DisplayedStep) -> datetime | None:
-    """Return when a step ended. A wait lasts until its deadline at most, although only the next run stores its end."""
-    is_canceled_wait = data.task.state == State.CANCELED and step.kind in WAIT_KINDS
+    """Return when a step ended. A wait lasts until its deadline at most, even if the next run stores a later end."""
+    # A wait that began before the last run has been abandoned, or was interrupted by that run.
+    is_latest = step.started_at >= (data.task.attempted_at or step.started_at)
+    is_canceled_wait = data.task.state == State.CANCELED and step.kind in WAIT_KINDS and is_latest
     end: datetime | None = step.ended_at or (data.task.finished_at if is_canceled_wait else None)
     return end and min(end, step.deadline or end)
 
