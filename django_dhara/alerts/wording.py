@@ -65,7 +65,7 @@ _END_NOTES: dict[str, Callable[[], str]] = {
 
 
 def find_url(database: str, item: AttentionItem | None = None) -> str:
-    """Return the URL of the page that deals with a problem, or else of the overview, or "" if there is no admin."""
+    """Return the URL of the page for a problem. The default is the overview. Without an admin, return ""."""
     if not (apps.is_installed("django.contrib.admin") and getattr(settings, "ROOT_URLCONF", None)):
         return ""
     from django_dhara.admin.links import Links

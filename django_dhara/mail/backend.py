@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from django_dhara.mail.reports import Report
     from django_dhara.tasks import Call, Task
 
-#: The size limit for the copies of the recipient list and the subject that are shown in the admin.
+#: The size limit for the copies of the recipient list and the subject that are shown in the admin. With
+#: `keep_summary`, the recipient list may be longer.
 MAX_SHOWN_BYTES = 1000
 #: The backends that are known to build the MIME message.
 _MIME_BACKENDS = (SMTPBackend, console.EmailBackend, locmem.EmailBackend)
