@@ -66,9 +66,13 @@ class Claim:
     #: Whether the task has expired, and whether its function is paused. In either case, the task must not start.
     is_expired: bool = False
     is_paused: bool = False
-    #: Whether the worker must record the start for another reason: the task has an expiry and has never started, or it
-    #: sets its own `max_lost`.
+    #: Whether the database must confirm that the task has not expired or been canceled since its claim. This applies to
+    #: a task that has an expiry and has never started, and to a task that sets its own `max_lost`.
     confirms_start: bool = False
+
+    @property
+    def must_record_start(self) -> bool:
+        return self.tells_start or self.confirms_start
 
     @property
     def attempt(self) -> int:
@@ -166,7 +170,7 @@ def claim(
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
         max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`
-            for claims that have `tells_start` or `confirms_start` set.
+            for the claims whose `must_record_start` is true.
         notes: passes information about held tasks in and out, and is updated in place.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
         suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.

@@ -38,7 +38,7 @@ RETURNING task.id, task.lease, CASE WHEN held.at IS NULL THEN 0 ELSE {{seconds_l
 def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
     """Record that the functions of these runs are about to be called, and return the runs that may start.
 
-    This is only needed for claims that have `tells_start` set. If such a run is lost before its start is recorded, it
+    This is only needed if `Claim.must_record_start` is true. If such a run is lost before its start is recorded, it
     does not count as an attempt. A task that was canceled since its claim may not start.
     """
     return {run for run, seconds in decide_starts(execute, leases, can_expire=False).items() if seconds}

@@ -200,7 +200,7 @@ _arecord_start = sync_to_async(record_start, thread_sensitive=False, executor=Th
 
 async def _start_coroutine(thread: BorrowedThread, run: Run) -> Outcome:
     """Call an `async def` function, unless the run was canceled, was abandoned or has lost its lease."""
-    is_recorded = not (run.claim.tells_start or run.claim.confirms_start) or await _arecord_start(run)
+    is_recorded = not run.claim.must_record_start or await _arecord_start(run)
     return await _call_with_thread(thread, run) if is_recorded and try_mark_started(run) else HandedBack()
 
 

@@ -269,11 +269,11 @@ def should_start(run: Run, now: float) -> bool:
 
 
 def record_start(run: Run) -> bool:
-    """Record the start in the database if the claim asks for that; see `Claim.tells_start`.
+    """Record the start in the database if the claim asks for that; see `Claim.must_record_start`.
 
     Returns False if the task has expired or was canceled, or if the lease has been lost.
     """
-    return not (run.claim.tells_start or run.claim.confirms_start) or run.reporter.start(run)
+    return not run.claim.must_record_start or run.reporter.start(run)
 
 
 def try_mark_started(run: Run) -> bool:

@@ -375,7 +375,7 @@ def _prepare_for_batch(run: Run, now: float) -> bool:
     claim = run.claim
     return (
         should_start(run, now)
-        and not (claim.tells_start or claim.confirms_start or claim.lost)
+        and not (claim.must_record_start or claim.lost)
         and not (claim.is_expired or claim.is_paused or run.stopping)
         and len(claim.payload or "") <= MAX_BATCH_PAYLOAD
         and (execution.find(run) or execution.decode(run)) is None

@@ -151,6 +151,12 @@ def seem_fast(hands_back=True):
 
 
 @task
+async def aseem_fast(hands_back=True):
+    """Like `seem_fast`, for a worker with child processes. It runs coroutines in its own process."""
+    seem_fast.call(hands_back)
+
+
+@task
 def block_loop_after_starts(seconds):
     """From now on, block this worker's event loop between the record of a start and the call of the function."""
     from django_dhara.run import async_executor

@@ -404,6 +404,11 @@ def a_failure_is_not_sent(s, wrong):
     s.event("celery failure", id="b" if wrong else "a")
 
 
+@breaks(celery.a_revoked_task_does_not_start)
+def a_prefetched_task_starts_after_a_revoke(s, wrong):
+    s.add("a", celery.celery_step).start("a", attempted_at=None if wrong else s.t).change("a", cancel_requested_at=s.t)
+
+
 @breaks(celery.a_stopped_chain_does_not_go_on)
 def a_chain_goes_on_after_a_stop(s, wrong):
     s.add("a", celery.celery_step).add("b", celery.celery_step, after=["a"], when="succeeded")

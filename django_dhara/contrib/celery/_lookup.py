@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -162,15 +162,20 @@ def _find_by_custom_id(*task_ids: object) -> Any:
     return task_queryset().filter(has_keyed_function, idempotency_key__in=keys).only("id")
 
 
-def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
+def iter_successors(result: TaskResult, *, skip_pruned: bool = False) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
     results_to_visit = [result]
+
+    def visit(id_: str) -> None:
+        with suppress(TaskResultDoesNotExist) if skip_pruned else nullcontext():
+            results_to_visit.append(get_backend().get_result(id_))
+
     for task_result in results_to_visit:  # the list grows during the loop
         # Read the raw value. For a typed result, the `return_value` property would load model instances.
         return_value: Any = getattr(task_result, "_return_value", None)
         has_returned = task_result.state == State.COMPLETED and not task_result.reason
         if has_returned and _values.get_kind(return_value) == _values.REPLACED:
-            map_nested(return_value[_values.VALUE], lambda id_: results_to_visit.append(get_backend().get_result(id_)))
+            map_nested(return_value[_values.VALUE], visit)
         else:
             yield task_result
 

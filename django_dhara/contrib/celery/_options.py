@@ -32,7 +32,7 @@ _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 def task_options(task: Task) -> dict[str, Any]:
     """Translate the Celery task's options into arguments for `@task`."""
     conf, backend = task.app.conf, _lookup.get_backend()
-    defaults = {"queue": conf.task_default_queue, "priority": conf.task_default_priority}
+    defaults = {"queue": conf.task_default_queue}
     return {
         "name": task.name,
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
@@ -59,7 +59,7 @@ def call_options(task: Task, route: Mapping[str, Any], options: Mapping[str, Any
     """Return the queue, priority and time limits that this call overrides, as arguments for `using()`."""
     own, conf = _task_routing_options(task), task.app.conf
     routing = {} if route == find_route(task, None) else {**route, **own}
-    defaults = {"queue": conf.task_default_queue, "priority": conf.task_default_priority or 0, **without_none(route)}
+    defaults = {"queue": conf.task_default_queue, "priority": 0, **without_none(route)}
     routing |= {name: defaults[name] for name in own if name in options} | without_none(options)
     has_limits = options.get("time_limit") or options.get("soft_time_limit")
     return _routing_options(task, routing) | (_time_limits(task, options) if has_limits else {})
@@ -100,14 +100,13 @@ def to_iso_time(time: object) -> str | None:
 
 
 def get_option(task: Task, name: str) -> Any:
-    """Return the task's option, falling back to the corresponding app setting.
+    """Return the task's option, falling back to the corresponding app setting."""
+    return _get_setting(task, name) if (value := getattr(task, name)) is None else value
 
-    The settings of all apps are checked, because there is no way to know which app the project used to start its Celery
-    worker.
-    """
-    value = getattr(task, name)
-    setting_values = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
-    return next(filter(None, setting_values), None) if value is None else value
+
+def _get_setting(task: Task, name: str) -> Any:
+    """Check all apps, because there is no way to know which app the project used to start its Celery worker."""
+    return next(filter(None, (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))), None)
 
 
 def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -184,7 +183,9 @@ def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
 
 
 def _task_routing_options(task: Task) -> dict[str, Any]:
-    return without_none({"queue": task.queue, "priority": task.priority})
+    """As in Celery, `task_default_priority` counts as the task's own, so it takes precedence over a route."""
+    default_priority = None if task.is_foreign else task.app.conf.task_default_priority
+    return without_none({"queue": task.queue, "priority": default_priority if task.priority is None else task.priority})
 
 
 def _routing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -199,7 +200,8 @@ def _routing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _time_limits(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
-    hard_limit, soft_limit = (options.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
+    names = "time_limit", "soft_time_limit"  # as in Celery, a limit of 0 does not turn off the app's limit
+    hard_limit, soft_limit = (options.get(name) or getattr(task, name) or _get_setting(task, name) for name in names)
     hard_limit, soft_limit = float(hard_limit) if hard_limit else None, float(soft_limit) if soft_limit else None
     if soft_limit and not hard_limit:
         hard_limit = max(soft_limit + GRACE_SECONDS, _lookup.get_backend().settings.timeout_seconds)

@@ -364,14 +364,11 @@ def _call_function(task: Task, request: Context) -> Any:
         raise
 
 
-def call_in_run(task: Task, args: Any, kwargs: Any, *, has_override: bool) -> Any:
-    """Call the function. If the task is calling itself, the request shows this call's arguments, which a retry uses.
-
-    Celery's worker does not do that for the first such call, unless the task's class overrides `__call__`.
-    """
+def call_in_run(task: Task, args: Any, kwargs: Any) -> Any:
+    """Call the function. If the task is calling itself, the request shows this call's arguments, which a retry uses."""
     request = task.request
     request.direct_calls += 1
-    if request.direct_calls <= (1 if has_override or request.is_eager else 2):  # the run itself is the first
+    if request.direct_calls == 1:  # the run itself
         return task.run(*args, **kwargs)
     outer_arguments, request.args, request.kwargs = (request.args, request.kwargs), args, kwargs
     try:

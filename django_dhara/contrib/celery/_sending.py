@@ -86,8 +86,6 @@ class FlowPosition:
     #: If this call is the body of a chord, the tasks in the chord's header. If any of them fails, the body's errbacks
     #: are called.
     header: tuple[After, ...] = ()
-    #: Whether a later step waits for this call, or for a group that contains it.
-    is_awaited: bool = False
 
     @property
     def is_required(self) -> bool:
@@ -120,20 +118,20 @@ class FlowPosition:
 _pending_step: ContextVar[tuple[str, FlowPosition, list[AsyncResult]] | None] = ContextVar("dhara_step", default=None)
 
 
-def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any], *, needs_row: bool) -> Any:
+def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
     """Call a step's `apply_async`, which the project may have overridden, and return the step's result.
 
     The position is passed in a context variable, since an override may reject extra options. An override may also
-    return nothing, or put the call off with `on_commit()`. If the flow needs this step's row, that callback is
-    called at once. Workers still cannot see the task before the commit. Of several callbacks, none is called, because
-    there is no telling which of them does something else.
+    return nothing, or put the call off with `on_commit()`. Later steps and the flow's result need the row, so that
+    callback is called at once. Workers still cannot see the task before the commit. Of several callbacks, none is
+    called, because there is no telling which of them does something else.
     """
     connection = connections[_lookup.get_backend().settings.database]
     earlier_callbacks, results = len(connection.run_on_commit), list[AsyncResult]()
     token = _pending_step.set((name, position, results))
     try:
         returned = apply_async()
-        while needs_row and not results and len(connection.run_on_commit) == earlier_callbacks + 1:
+        while not results and len(connection.run_on_commit) == earlier_callbacks + 1:
             connection.run_on_commit.pop()[1]()
     finally:
         _pending_step.reset(token)
@@ -153,7 +151,7 @@ def _find_bypassed_retry(task: Task, options: Mapping[str, Any]) -> AsyncResult 
 def try_enqueue(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
     """Like `enqueue_step`, but prefer the task's own row to what an override returns."""
     returned = []
-    result = enqueue_step(name, position, lambda: returned.append(apply_async()), needs_row=True)
+    result = enqueue_step(name, position, lambda: returned.append(apply_async()))
     return result or returned[0]
 
 

@@ -291,7 +291,8 @@ class AsyncResult:
 def revoke_all(task_ids: Sequence[object], *, terminate: bool) -> None:
     """Revoke many tasks at once, so that workers have little time to start them; see `AsyncResult.revoke`."""
     for chunk in chunks(task_ids, 1000):
-        rows = [row for each in _lookup.find_all(chunk) for row in _lookup.iter_successors(each) if not row.is_finished]
+        successors = (_lookup.iter_successors(each, skip_pruned=True) for each in _lookup.find_all(chunk))
+        rows = [row for each in successors for row in each if not row.is_finished]
         if terminate:  # a function on a thread cannot be stopped, and if it completes, its later steps must not run
             later_steps = [id_ for row in rows if row.state == State.RUNNING for id_ in _graph.find_later_steps(row.id)]
             _lookup.cancel([*map(to_task_id, rows), *later_steps])
@@ -301,10 +302,8 @@ def revoke_all(task_ids: Sequence[object], *, terminate: bool) -> None:
 
 def _can_forget(native: TaskResult, *, may_have_failed: bool) -> bool:
     """Return whether a task has ended, and so has any retry or replacement that is found through its id."""
-    with suppress(TaskResultDoesNotExist):  # a task that replaced this one was pruned
-        rows = _lookup.iter_successors(native)
-        return all(row.is_finished if may_have_failed else row.state == State.COMPLETED for row in rows)
-    return True
+    rows = _lookup.iter_successors(native, skip_pruned=True)
+    return all(row.is_finished if may_have_failed else row.state == State.COMPLETED for row in rows)
 
 
 def _wait_for_change(source: TaskResult | None, seconds: float, interval: float) -> None:
@@ -338,7 +337,8 @@ class EagerResult(AsyncResult):
         return True
 
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
-        """Do nothing, since the task has ended."""
+        """Only change the state, as Celery does. The task has already ended."""
+        self._eager_status = self._eager_status._replace(state=states.REVOKED)
 
     def forget(self) -> None:
         """Do nothing, since nothing is stored."""

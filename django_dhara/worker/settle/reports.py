@@ -21,7 +21,7 @@ from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.waker import NEVER, NOW
 
-#: A run with `confirms_start` waits at most this long for its start to be recorded. No statement may take longer.
+#: A run with `confirms_start` waits at most this long for its start to be recorded.
 MAX_START_SECONDS = 10.0
 #: How often progress is written.
 PROGRESS_SECONDS = 0.5

@@ -107,6 +107,7 @@ class Version(Stamp):
     run_at: float = 0.0
     expires_at: float | None = None
     started_at: float | None = None
+    attempted_at: float | None = None
     cancel_requested_at: float | None = None
     enqueued_at: float = field(default=0.0, repr=False)
     function: str = ""

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 from threading import Event
 
+from django_dhara import Limit, Unique
 from django_dhara.contrib.celery import Celery, chord, signals
 from django_dhara.contrib.celery.exceptions import SoftTimeLimitExceeded
 from tests.settings import *  # noqa: F403
@@ -80,3 +81,5 @@ early = app.task(die_once, name="early", bind=True)
 late = app.task(die_once, name="late", bind=True, acks_late=True)
 stubborn = app.task(die_once, name="stubborn", bind=True, acks_late=True, reject_on_worker_lost=True)
 note_early, note_late = app.task(note, name="note_early"), app.task(note, name="note_late", acks_late=True)
+note_limited = app.task(note, name="note_limited", dhara={"limits": Limit(2)})
+note_unique = app.task(note, name="note_unique", dhara={"unique": Unique()})

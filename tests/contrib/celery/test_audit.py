@@ -81,6 +81,9 @@ SOURCES = {
     program == "celery"  # W143
     any("celery" in each for each in sys.argv)  # W143
     "dhara_worker" in sys.argv, "test" in sys.argv, other == "celery", argv[1] in ("celery", "dhara_worker")
+    "celery" in sys.argv[0] or "dhara_worker" in sys.argv, sys.argv[1] == "purge_celery_results"
+    __import__("re").match(".*celery", sys.argv[0])  # W143
+    {"worker", "beat"} & set(sys.argv)  # W143
     print(["docker", "logs", "celery", *sys.argv[1:]])
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.production")  # W143
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
@@ -89,6 +92,7 @@ SOURCES = {
     # The empty functions are the stubs that the check must report.
     "other services": """
     app.send_task(f"billing.{other}")  # W146
+    app.send_task(add.name)
     app.signature("billing.refund"), app.signature(other)  # W146
     Celery("billing", broker=other)  # W146
 @shared_task(name="billing.charge", queue="billing")
@@ -96,6 +100,8 @@ def charge(n):  # W146
     "The billing service implements it."
 @app.task(name="billing.pay")
 def pay(n): raise NotImplementedError("billing")  # W146
+@app.task(name="billing.void")
+def void(n): raise RuntimeError("implemented elsewhere")  # W146
 @app.task(name="ping")
 def ping(): return "pong"
 """,
@@ -114,6 +120,13 @@ def ping(): return "pong"
                 other.save()
         except IntegrityError:
             add.delay()
+        try: other.save(atomic=True)
+        except Exception: add.delay()  # W144
+        try: other.get_or_create()
+        except IntegrityError: add.delay()
+        try: other.parse()
+        except (InvalidDataError, other.kombu.exceptions.OperationalError): add.delay()
+        except Exception: add.delay()
 """,
     "listeners": """
     add.delay().get(on_message=print)  # W143
@@ -126,6 +139,8 @@ def ping(): return "pong"
     own = AsyncResult(self.request.id)
     print(own.traceback)  # W143
     print(AsyncResult(other).info)
+    self.update_state(state="HALF", meta={})
+    print(own.info)
 """,
     "late receivers": """
     app.on_after_configure.connect(print)  # W143
@@ -289,6 +304,9 @@ def poll(self):
     open(f"export_{self.request.id[:8]}.csv")  # W143
     own = str(current_task.request.id)
     print(own.split("-")[0])  # W143
+    print(own.partition("-")[0])  # W143
+    print(f"{own:.8}")  # W143
+    print(own[:36], own.split("/")[0], f"{own:>40}", other.pull_request.id[:8])
     print(own.replace("-", "")[0:12])  # W143
     print(add.delay().id[:8])  # W143
     print(other.celery_task_id[:8])  # W143
@@ -312,6 +330,9 @@ def add_user(body, **named):
     body[1]["_user"] = 7  # W143
     kwargs = body[1]
     kwargs["_user"] = kwargs["user"]  # W143
+    args, named, embed = body
+    named["_user"] = args[0] = 7  # W143
+    body[1].update(_user=7)  # W143
 def render(body):
     from os import environ
     body[1]["title"] = environ["TITLE"] = "Hello"

@@ -303,5 +303,6 @@ def test_the_error_of_a_pydantic_task_explains_why_it_got_a_dict(app):
 
 
 def test_an_empty_task_id_is_replaced_as_in_celery(echo, either_backend):
+    assert echo.app.send_task(echo.name, task_id="").id
     result = echo.apply_async(task_id="")
     assert result.id == result.native.id

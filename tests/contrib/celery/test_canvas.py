@@ -363,6 +363,15 @@ def test_a_step_that_returns_no_result_works_anywhere_in_a_flow(
     assert result.get() == [[[[1]], [2]]]
 
 
+@pytest.mark.parametrize("base", [AfterCommit, WithoutResult])
+def test_a_flow_has_results_although_its_only_steps_return_none(app, base, either_backend):
+    step = app.task(base=base, name="wrap")(lambda value: [value])
+    members, single = group(step.s(1), step.s(2)).delay(), chain(step.s(3)).delay()
+    members[1].revoke()
+    run_all()
+    assert (members[0].get(), members[1].state, single.get()) == ([1], "REVOKED", [3])
+
+
 def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
     class Notifying(AfterCommit):
         def apply_async(self, *args, **options):
@@ -371,7 +380,7 @@ def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
 
     step = app.task(base=AfterCommit, name="late")(lambda: 1).s()
     transaction.on_commit(notify := mock.Mock())
-    group(step, step).delay()
+    step.delay()
     assert not Row.objects.exists()
     (group(step, step) | echo.s()).delay()
     with pytest.raises(NotSupported, match="a single on_commit"):

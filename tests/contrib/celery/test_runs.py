@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_dhara import Limit, Rate, revive
-from django_dhara.contrib.celery import Task, _notes, exceptions, group, signals
+from django_dhara.contrib.celery import Task, _lookup, _notes, exceptions, group, signals
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.database import sql
 from django_dhara.errors import NotCommitted
@@ -25,6 +25,7 @@ from django_dhara.run.state import Stop
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
 from tests.support.admin import page_of
+from tests.support.rows import a_task, ago
 from tests.support.sentry import listening
 
 pytestmark = pytest.mark.django_db
@@ -231,8 +232,31 @@ def test_nothing_follows_a_terminated_task_that_runs_to_its_end(app, echo, endin
 
 def test_revoking_an_eager_result_cancels_nothing(echo):
     waiting = echo.apply_async(task_id="mine")
-    echo.apply(task_id="mine").revoke()
-    assert waiting.state == "PENDING"
+    (eager := echo.apply(task_id="mine")).revoke()
+    assert (waiting.state, eager.state) == ("PENDING", "REVOKED")
+
+
+def test_a_task_that_starts_while_it_is_being_revoked_is_not_canceled(echo, monkeypatch):
+    result = echo.delay()
+
+    def start_after_the_read(row):
+        Row.objects.all().delete()
+        a_task("RUNNING", id=row.id, attempted_at=ago(0))
+        return False
+
+    monkeypatch.setattr(_lookup, "has_started", start_after_the_read)
+    result.revoke()
+    assert Row.objects.values_list("state", "cancel_requested_at").get() == ("RUNNING", None)
+
+
+def test_a_pruned_replacement_does_not_keep_other_tasks_from_being_revoked(app, echo):
+    replaced = app.task(bind=True)(lambda self: self.replace(echo.s())).delay()
+    run_all()
+    Link.objects.all().delete()
+    assert Row.objects.filter(function=echo.name).delete()[0]
+    waiting = echo.delay()
+    app.control.revoke([replaced.id, waiting.id])
+    assert waiting.state == "REVOKED"
 
 
 def test_forgetting_works_on_every_backend(echo, either_backend):
@@ -568,8 +592,8 @@ def test_a_result_is_forgotten_despite_a_leftover_watch_link(echo):
     assert not Row.objects.exists()
 
 
-@pytest.mark.parametrize(("failing", "expected"), [(1, [1, 2, 3]), (2, [1, 1, 2, 3]), (3, [1, 2, 3])])
-def test_a_task_that_calls_itself_retries_with_the_same_arguments_as_in_celery(app, failing, expected):
+@pytest.mark.parametrize("failing", [1, 2, 3])
+def test_a_task_that_calls_itself_retries_with_the_arguments_of_the_inner_call(app, failing):
     mailed = []
 
     @app.task(bind=True, default_retry_delay=0)
@@ -582,4 +606,22 @@ def test_a_task_that_calls_itself_retries_with_the_same_arguments_as_in_celery(a
 
     result = mail_pages.delay(1)
     run_all()
-    assert (result.state, mailed) == ("SUCCESS", expected)
+    assert (result.state, mailed) == ("SUCCESS", [1, 2, 3])
+
+
+def test_a_retry_prefers_its_countdown_to_its_eta(app):
+    app.task(bind=True)(lambda self: self.retry(countdown=60, eta=datetime.now(UTC) + timedelta(days=1))).delay()
+    run_one()
+    assert 50 < (Row.objects.get().run_at - datetime.now(UTC)).total_seconds() < 70
+
+
+def test_the_default_priority_comes_before_a_route_but_only_for_known_tasks(app, echo):
+    app.conf.update(task_default_priority=5, task_routes={echo.name: {"priority": 6}})
+    results = echo.delay(), echo.apply_async(priority=None), echo.apply_async(priority=1), app.send_task("elsewhere")
+    assert [Row.objects.get(id=each.id).priority for each in results] == [5, 6, 1, 0]
+
+
+def test_a_time_limit_of_zero_does_not_turn_off_the_limit_of_the_app(app):
+    app.conf.update(task_time_limit=9, task_soft_time_limit=7)
+    native = app.task(time_limit=0, soft_time_limit=0)(lambda: None).native
+    assert (native.timeout, native.soft_timeout) == (9, 7)

@@ -70,12 +70,22 @@ def test_only_a_task_with_acks_late_runs_again_when_its_worker_dies(crew, shop):
     assert (type(early), late) == (WorkerLostError, "again")
 
 
-@pytest.mark.parametrize("name", ["note_early", "note_late"])
-def test_a_prefetched_task_is_pending_and_can_be_revoked(crew, database, shop, tmp_path, name):
+@pytest.mark.parametrize(
+    ("name", "flag"),
+    [
+        ("note_early", "--concurrency"),
+        ("note_late", "--concurrency"),
+        pytest.param("note_late", "--processes", marks=pytest.mark.slow),
+        pytest.param("note_limited", "--concurrency", marks=pytest.mark.slow),
+        pytest.param("note_unique", "--concurrency", marks=pytest.mark.slow),
+    ],
+)
+def test_a_prefetched_task_is_pending_and_can_be_revoked(crew, database, shop, tmp_path, name, flag):
     note, control = getattr(shop, name), shop.app.control
-    crew.start("--name", "one", "--concurrency", "1", settings=SHOP)
-    database.add("seem_fast", False)
+    crew.start("--name", "one", flag, "1", settings=SHOP)
+    database.add("aseem_fast", False)
     until(Row.objects.filter(function__endswith="seem_fast", state="COMPLETED").exists)
+    note.delay(str(tmp_path / "first")).get(timeout=60)  # the worker now takes its functions to be short
     running = note.delay(str(tmp_path / "running"), str(tmp_path / "go"))
     until((tmp_path / "running").exists)
     waiting = note.delay(str(tmp_path / "waiting"))

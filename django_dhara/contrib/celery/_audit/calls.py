@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone, translation
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _lookup, _sending, canvas, states
+from django_dhara.contrib.celery import _lookup, _sending, canvas, signals, states
 from django_dhara.contrib.celery._audit.module import (
     SENDERS,
     Finding,
@@ -33,7 +33,7 @@ from django_dhara.contrib.celery._audit.module import (
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.control import Inspect
-from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.app.task import Context, Task
 from django_dhara.contrib.celery.exceptions import Retry
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.contrib.celery.schedules import crontab
@@ -42,6 +42,9 @@ _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
 _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
 _PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
+_DATABASE_ERROR_RE = re.compile(r"(?<!kombu.exceptions.)\b(Data|Database|Integrity|Operational)Error\b")
+_WRITES = {"bulk_create", "create", "save"}
+_WITH_SAVEPOINT = {"atomic", "get_or_create", "update_or_create"}
 _INSPECTIONS = {
     "active": "may still list a task for a moment after its function has returned",
     "reserved": "is nearly always empty, since tasks wait in the database",
@@ -139,7 +142,7 @@ def check_group(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]
         if may_be_single and method_of(following) != "si":
             difference = (
                 "If this group has one member, it passes on a list of one result, where Celery passes on the result. "
-                "If it is empty, the next task may get [], nothing or an earlier result, and not always as in Celery."
+                "If it is empty, the next task may get other arguments than in Celery."
             )
             yield Finding("W143", difference, "Use chord(header, body), whose body always gets a list.")
 
@@ -210,6 +213,10 @@ def check_revoked(module: Module, node: ast.Compare) -> Iterator[Finding]:
 def check_own_info(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     if node.attr not in ("info", "result", "traceback") or not is_a(module.value(node.value), AsyncResult):
         return
+    function = next((each for each in module.ancestors(node) if isinstance(each, Function)), node)
+    calls = (each for each in ast.walk(function) if isinstance(each, ast.Call) and each.lineno < node.lineno)
+    if "update_state" in map(method_of, calls):
+        return  # it reads what the run has stored
     if "request.id" in ast.unparse(module.origin(node.value) or node.value) and _is_in_task(module, node):
         difference = f"While the task runs, `{node.attr}` has neither its last exception nor its pid, unlike in Celery."
         yield Finding("W143", difference, "Pass what the next run needs as an argument of retry().")
@@ -255,11 +262,13 @@ def check_rollback(module: Module, node: ast.Raise | ast.Expr | ast.Return) -> I
 
 
 def check_broken_transaction(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
-    if not (node.type and re.search("(Data|Database|Integrity|Operational)Error", ast.unparse(node.type))):
+    calls = {method_of(each) for statement in module.parent(node).body for each in ast.walk(statement)}
+    caught = ast.unparse(node.type) if node.type else "Exception"
+    is_caught = _DATABASE_ERROR_RE.search(caught) or (caught == "Exception" and calls & _WRITES)
+    if not is_caught or calls & _WITH_SAVEPOINT:
         return
-    has_savepoint = any("atomic" in ast.unparse(each) for each in module.parent(node).body)
-    if not has_savepoint and _transactions(module, node) and any(_enqueues(module, each) for each in ast.walk(node)):
-        difference = "The error has broken the transaction, so an enqueue in this block fails. Celery sends the task."
+    if _transactions(module, node) and any(_enqueues(module, each) for each in ast.walk(node)):
+        difference = "A database error breaks the transaction, so an enqueue here then fails. Celery sends the task."
         yield Finding("W144", difference, "Put the statements that may fail in an atomic() block of their own.")
 
 
@@ -299,7 +308,7 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         yield Finding("W142", difference, "Pass all **options on to super().apply_async().")
     limit = int(_lookup.get_backend().settings.database == DEFAULT_DB_ALIAS)
     if sum(method_of(each) == "on_commit" for each in inner) > limit:
-        difference = "No task of a chain can wait for a task that this apply_async() puts off."
+        difference = "Chains and groups cannot wait for a task that this apply_async() puts off."
         yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
 
 
@@ -363,23 +372,32 @@ def check_hostname(module: Module, node: ast.Attribute) -> Iterator[Finding]:
         yield Finding("W143", difference, "For the queue, read `request.delivery_info['routing_key']`.")
 
 
-def check_shortened_id(module: Module, node: ast.Subscript) -> Iterator[Finding]:
-    text = ast.unparse(node.slice)
-    keeps_start = re.fullmatch(r"0?:[^-:]+", text) or (text == "0" and method_of(node.value) == "split")
-    if keeps_start and _is_task_id(module, node.value):
+def check_shortened_id(module: Module, node: ast.Subscript | ast.FormattedValue) -> Iterator[Finding]:
+    if _keeps_only_start(node) and _is_task_id(module, node.value):
         difference = "Task ids begin with the time, so tasks that are enqueued close together share this part."
         yield Finding("W143", difference, "Use the whole id, or its last eight characters, which are random.")
+
+
+def _keeps_only_start(node: ast.AST) -> bool:
+    match node:
+        case ast.Subscript(_, ast.Slice(None | ast.Constant(0), ast.Constant(int(length)))):
+            return length < 32
+        case ast.Subscript(_, ast.Slice(None | ast.Constant(0), ast.Name() | ast.Attribute())):
+            return True
+        case ast.Subscript(ast.Call(ast.Attribute(_, "split" | "partition"), [ast.Constant("-"), *_]), ast.Constant(0)):
+            return True
+    return isinstance(node, ast.FormattedValue) and bool(node.format_spec and "." in ast.unparse(node.format_spec))
 
 
 def _is_task_id(module: Module, node: Any, depth: int = 8) -> bool:
     """Return whether an expression is a task's id, perhaps in another form. `depth` ends circular assignments."""
     match node:
         case ast.Attribute(owner, "id"):
-            return ast.unparse(owner).endswith("request") or is_a(module.value(owner), AsyncResult)
+            return ast.unparse(owner).split(".")[-1] == "request" or is_a(module.value(owner), AsyncResult | Context)
         case ast.Attribute(_, name) | ast.Name(name) if name.endswith(("task_id", "celery_id", "root_id")):
             return True
         case (
-            ast.Call(ast.Attribute(inner, "replace" | "split" | "upper"))
+            ast.Call(ast.Attribute(inner, "partition" | "replace" | "split" | "upper"))
             | ast.Call(ast.Name("str" | "UUID"), [inner])
             | ast.BoolOp(_, [inner, *_])
             | ast.Attribute(inner, "hex")
@@ -393,15 +411,23 @@ def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:
     if isinstance(node.ctx, ast.Store) and name in _TIMING_HEADERS and "headers" in ast.unparse(node.value):
         difference = f"A change to the header {name!r} has no effect."
         yield Finding("W143", difference, "Pass the option in the call, or override apply_async().")
-    elif isinstance(node.ctx, ast.Store) and _is_published_kwargs(module, module.origin(node.value)):
+
+
+def check_published_kwargs(module: Module, node: ast.Subscript | ast.Attribute) -> Iterator[Finding]:
+    is_write = node.attr in ("setdefault", "update") if isinstance(node, ast.Attribute) else type(node.ctx) is ast.Store
+    if is_write and _is_published_kwargs(module, module.origin(node.value)):
         difference = "Every task must accept a keyword argument that is added here, even if task_prerun removes it."
         yield Finding("W143", difference, "Pass the value in `headers`, and read it from `task.request`.")
 
 
 def _is_published_kwargs(module: Module, node: Any) -> bool:
-    is_second = isinstance(node, ast.Subscript) and ast.unparse(node) == "body[1]"
-    body = module.origin(node.value) if is_second else None
-    return isinstance(body, ast.arg) and module.parent(body).kwarg is not None  # a receiver takes **kwargs
+    targets = module.parent(node)
+    if isinstance(targets, ast.Tuple) and targets.elts[1:2] == [node]:  # args, kwargs, embed = body
+        body = module.origin(getattr(module.parent(targets), "value", None))
+    else:
+        body = module.origin(node.value) if isinstance(node, ast.Subscript) and module.value(node.slice) == 1 else None
+    is_body = isinstance(body, ast.arg) and body.arg == "body" and module.parent(body).kwarg is not None
+    return is_body and any(module.value(each) is signals.before_task_publish for each in module.nodes)
 
 
 def _is_in_body(node: ast.AST, block: ast.Try) -> bool:
@@ -524,8 +550,9 @@ RULES = (
     (ast.Attribute, check_errback),
     (ast.Attribute, check_errback_request),
     (ast.Attribute, check_hostname),
-    (ast.Subscript, check_shortened_id),
+    (ast.Subscript | ast.FormattedValue, check_shortened_id),
     (ast.Subscript, check_header),
+    (ast.Subscript | ast.Attribute, check_published_kwargs),
     (ast.ExceptHandler, check_soft_limit),
     (ast.ExceptHandler, check_exit),
     (ast.Attribute, check_late_receiver),

@@ -13,12 +13,14 @@ from django.conf import settings
 from django_dhara.contrib.celery import _loading, _state, canvas, signals
 from django_dhara.contrib.celery._audit.module import Finding, Module, argument_of, is_a, keywords_of, method_of
 from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.task import Task
 from django_dhara.tasks import registry, sources
 
 #: Celery sends these before it forks its pool.
 _WORKER_SETUP = (signals.celeryd_after_setup, signals.celeryd_init, signals.worker_init)
-_CELERY_COMMAND_RE = re.compile(r"celery|^(worker|beat)$")
-_STUB_STATEMENT_RE = re.compile(r"pass|\.\.\.|return( None)?|raise NotImplemented.*")
+_CELERY_COMMAND_RE = re.compile(r"(?<![a-z_])celery|^(worker|beat)$")
+_TEXT_TESTS = ("any", "endswith", "find", "intersection", "match", "search", "startswith")
+_STUB_STATEMENT_RE = re.compile(r"pass|\.\.\.|return( None)?|raise .*[Ii]mplemented.*")
 _MOVE_IT = "If another project runs it, move that one to this database too."
 
 
@@ -28,12 +30,15 @@ def check_worker_setup(module: Module, node: ast.Attribute) -> Iterator[Finding]
         yield Finding("W143", difference, "If tasks need it, connect it to worker_process_init too.")
 
 
-def check_command_line(module: Module, node: ast.Call | ast.Compare) -> Iterator[Finding]:
-    if isinstance(node, ast.Call) and method_of(node) not in ("any", "endswith", "find", "search", "startswith"):
+def check_command_line(module: Module, node: ast.Call | ast.Compare | ast.BinOp) -> Iterator[Finding]:
+    is_test = isinstance(getattr(node, "op", node), ast.Compare | ast.BitAnd) or method_of(node) in _TEXT_TESTS
+    if not (is_test and any(_CELERY_COMMAND_RE.search(module.text(each)) for each in ast.walk(node))):
         return
-    parts, texts = [*ast.walk(node), *module.with_origins([node])], [module.text(each) for each in ast.walk(node)]
-    names_celery = any(map(_CELERY_COMMAND_RE.search, texts)) and "dhara_worker" not in texts
-    if names_celery and any(module.value(each) is sys.argv for each in parts):
+    condition = [node, *(each for each in module.ancestors(node) if isinstance(each, ast.BoolOp))][-1]
+    is_updated = any(module.text(each) == "dhara_worker" for each in ast.walk(condition))
+    if not is_updated and any(
+        module.value(each) is sys.argv for each in [*ast.walk(node), *module.with_origins([node])]
+    ):
         difference = "A worker is now started as `manage.py dhara_worker`, so this test does not recognize it."
         yield Finding("W143", difference, 'Test for `"dhara_worker" in sys.argv`.')
 
@@ -45,7 +50,7 @@ def check_settings_module(module: Module, node: ast.Call) -> Iterator[Finding]:
     defaults = sources.read(script) if script.name == "manage.py" else repr(settings.SETTINGS_MODULE)
     has_app = any(module.value(each.func) is Celery for each in module.nodes if isinstance(each, ast.Call))
     if has_app and not re.search(rf"['\"]{re.escape(default)}['\"]", defaults):
-        difference = "Workers use the default in manage.py instead, which may name other settings."
+        difference = "Workers ignore this default. They use the one in manage.py, which may name other settings."
         yield Finding("W143", difference, "Set DJANGO_SETTINGS_MODULE for your workers, and then remove this line.")
 
 
@@ -56,7 +61,7 @@ def check_sent_name(module: Module, node: ast.Call) -> Iterator[Finding]:
     if name and _loading.task_named(name).is_foreign and not registry.known(name):
         remedy = f"Add its module to CELERY_IMPORTS. {_MOVE_IT}"
         yield Finding("W146", f"No worker of this project can run {name!r}.", remedy)
-    elif is_sent and not name:
+    elif is_sent and not name and not is_a(module.value(getattr(argument_of(node, 0, "name"), "value", None)), Task):
         yield Finding("W146", "This name is computed, so it may be one that no worker can run.", _MOVE_IT)
 
 
@@ -80,7 +85,7 @@ def check_second_app(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 RULES = (
     (ast.Attribute, check_worker_setup),
-    (ast.Call | ast.Compare, check_command_line),
+    (ast.Call | ast.Compare | ast.BinOp, check_command_line),
     (ast.Call, check_settings_module),
     (ast.Call, check_sent_name),
     (ast.FunctionDef, check_stub),

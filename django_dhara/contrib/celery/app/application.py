@@ -214,7 +214,7 @@ class Celery:
         task = options.pop("task_type", None)
         if task is None or task.name != name:
             task = _loading.task_named(name)
-        return _links.send(task, args or (), kwargs or {}, options)
+        return _links.send(task, args or (), kwargs or {}, options | {"task_id": options.get("task_id") or None})
 
     def add_periodic_task(
         self,

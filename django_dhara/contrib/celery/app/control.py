@@ -211,7 +211,8 @@ def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
 def _map_row_ids(ids: Iterable[str]) -> dict[str, str]:
     """Map row ids to the given Celery ids. For a task that was replaced, use the rows of its replacements."""
     results = {id_: result for id_ in ids if (result := _lookup.find(id_))}
-    return {str(successor.id): id_ for id_, result in results.items() for successor in _lookup.iter_successors(result)}
+    successors = {id_: _lookup.iter_successors(result, skip_pruned=True) for id_, result in results.items()}
+    return {str(row.id): id_ for id_, rows in successors.items() for row in rows}
 
 
 def _query_tasks(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:

@@ -138,7 +138,7 @@ class Task:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if not self.request.called_directly:
-            return _running.call_in_run(self, args, kwargs, has_override=type(self).__call__ is not Task.__call__)
+            return _running.call_in_run(self, args, kwargs)
         self.push_request(args=args, kwargs=kwargs)
         try:
             return self.run(*args, **kwargs)
@@ -259,7 +259,7 @@ class Task:
         if options.get("link") or options.get("link_error"):
             warn(f"A retry of {self.name} ignores `link` and `link_error`. Pass them when you first call the task.")
         next_call = self.signature(args, kwargs, _retries.snapshot(options))
-        when = eta or (self.default_retry_delay if countdown is None else countdown)
+        when = countdown or eta or (self.default_retry_delay if countdown is None else countdown)
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
         if throw:

@@ -265,7 +265,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             position = position.following(last_result, "chain") if index else position
             if remaining_steps := len(steps) - index - 1:
                 followers = {"chain": remaining_steps + place.followers.get("chain", 0)}
-                step_position = replace(position, is_awaited=True, followers=followers)
+                step_position = replace(position, followers=followers)
             else:
                 attributes = {**place.attributes, **position.attributes}
                 step_position = replace(position, continues=place.continues, attributes=attributes)

@@ -205,11 +205,9 @@ class Signature(dict[str, Any]):
     def enqueue(self, place: _sending.FlowPosition) -> Any:
         """Enqueue this signature as a step of a flow. `place` is its position in the flow."""
         if not place.is_required:
-            return _sending.enqueue_step(self.task, place, self.apply_async, needs_row=place.is_awaited)
+            return _sending.enqueue_step(self.task, place, self.apply_async)
         place = replace(place, inputs=()) if self.immutable else place
-        result = _sending.enqueue_step(
-            self.task, _sending.FlowPosition(), lambda: self.apply_async(dhara_place=place), needs_row=True
-        )
+        result = _sending.enqueue_step(self.task, _sending.FlowPosition(), lambda: self.apply_async(dhara_place=place))
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
             raise NotSupported(
                 f"{self.task} would run out of order, because its apply_async() drops options. "

@@ -1,17 +1,19 @@
-"""The Celery layer: chains with an errback, whose steps pass on dicts, retry, fail or stop the chain."""
+"""The Celery layer: chains with an errback, whose steps pass on dicts, retry, fail or stop the chain, and revokes."""
 
 from itertools import pairwise
 from pathlib import Path
+from time import sleep
 
 from django.db import transaction
 
-from django_dhara.contrib.celery import Celery, Task, chain, signals
+from django_dhara.contrib.celery import Celery, Task, chain, group, signals
 from django_dhara.states import NOT_NEEDED
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.capabilities.basics import Planned
 from tests.chaos.mixed.catalog import action, cause, occurrence, rule
 from tests.chaos.mixed.records import event, note, recorded, run_of
+from tests.chaos.profiles import BURSTS
 
 RELAY = "celery.errback"
 #: The keys of a step's result. PostgreSQL stores them in another order.
@@ -78,6 +80,16 @@ def enqueue_celery_chain(user):
         chain(steps).on_error(app.tasks[ERRBACK].s()).delay()
 
 
+@action("user", 1)
+def revoke_celery_group(user):
+    """The worker of the bursts prefetches, so the revoke often finds members that are claimed but have not started."""
+    user.made = [user.name() for _ in range(8)]
+    members = group(app.tasks[STEP].s(uid=uid, does="succeeds", file=Path(uid)) for uid in user.made)
+    result = members.apply_async(queue=BURSTS)
+    sleep(user.draw.uniform(0, 0.02))
+    result.revoke()
+
+
 @cause
 def has_no_failure_to_report(e, version):
     if version.function != RELAY or version.reason != NOT_NEEDED:
@@ -136,6 +148,24 @@ def a_step_that_raises_sends_task_failure(e):
     for each in e.of("end"):
         if each.get("error") == Planned.__name__ and each["id"] in steps and each["id"] not in reported:
             yield f"task {each['id']} has raised an exception without task_failure", each
+
+
+def _revoked_while_prefetched(e):
+    """The runs of Celery tasks that were canceled after their claim, and before their start was recorded."""
+    versions = (version for life in e.lives_of(celery_step) for version in life if version.state == "RUNNING")
+    return {(each.id, each.lease) for each in versions if each.cancel_requested_at and each.attempted_at is None}
+
+
+@rule("celery")
+def a_revoked_task_does_not_start(e):
+    for id_, lease in _revoked_while_prefetched(e):
+        if (id_, lease) in e.start_of:
+            yield f"task {id_} was revoked while it was prefetched, and started", e.lives[id_]
+
+
+@occurrence("Celery tasks revoked while prefetched", 0)
+def revoked_while_prefetched(e):
+    return len(_revoked_while_prefetched(e))
 
 
 @occurrence("Celery errbacks called", 1)

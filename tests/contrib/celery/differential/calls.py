@@ -37,6 +37,8 @@ cases(
         "options in the request": lambda t: t.look("a", at=f"{OPTIONS} shop properties.priority").apply_async(**CHOSEN),
         "from a task": lambda t: t.send("a", calls=[t.send("b", calls=[t.look("c", at=PLACE)])]).delay(),
         "directly in a task": lambda t: t.direct("a", call=t.look("b", at="id called_directly")).delay(),
+        "a retry in the first direct call of itself": lambda t: t.pages("a", 1, failing=2).delay(),
+        "a retry in the second direct call of itself": lambda t: t.pages("a", 1, failing=3).delay(),
         "a state that outlasts Ignore": lambda t: t.park("a", state="WAITING").delay(),
         "rejected into the queue": lambda t: t.bounce("a").delay(),
         "a soft time limit that is caught": lambda t: t.outlast("a", catch=True).apply_async(soft_time_limit=1),

@@ -67,6 +67,16 @@ def flaky(self, *args, tag, failures=1, **options):
     return tag[1]
 
 
+@task(bind=True, default_retry_delay=0)
+def pages(self, page, *, tag, failing):
+    """Call itself directly for the next page, and retry once at one of the pages."""
+    if page == failing and not self.request.retries:
+        raise self.retry()
+    record(tag, page)
+    if page < 3:
+        pages(page + 1, tag=tag, failing=failing)
+
+
 @task()
 def give(*args, tag, kind):
     """Return a value that is not worth sending, or cannot be sent."""
