@@ -141,8 +141,11 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for old_name, new_name in app.conf.outdated().items():
-        message = f"The setting {old_name} is honored by django_dhara and Celery 5.7, but Celery 5.6 ignores it."
+        message = f"The setting {old_name} is honored by django_dhara and Celery 5.7, but Celery 5.6 may ignore it."
         yield Warning(message, hint=f"Rename it to {new_name}, or remove it.", id="dhara.W110")
+    for name, spelling in app.conf.overridden().items():
+        message = f"app.conf.{name} replaces the setting {spelling}. In Celery 5.6, the setting takes precedence."
+        yield Warning(message, hint=f"To keep what Celery 5.6 does, set only {spelling}.", id="dhara.W110")
     unused_settings = []
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)

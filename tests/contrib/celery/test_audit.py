@@ -105,6 +105,34 @@ def void(n): raise RuntimeError("implemented elsewhere")  # W146
 @app.task(name="ping")
 def ping(): return "pong"
 """,
+    "chords in older Celery": """
+    header = group(add.s(), add.s())
+    body = add.s()
+    chord(header)(body, countdown=6)  # W143
+    chord(header, body).apply_async(countdown=6)  # W143
+    (header | body).set(countdown=6)  # W143
+    chain(header, body).apply_async(countdown=6)  # W143
+    (body | header).apply_async(countdown=6), header.apply_async(countdown=6), chord(header, body.set(countdown=6))
+    flow = header | body.on_error(add.s()) | add.s()  # W143
+    chord(header, header).on_error(add.s()).delay()  # W143
+    chord(header, body).on_error(add.s()).delay()
+    (body | body.on_error(add.s()) | header).delay()
+    (header | body | body).delay()
+    loop = loop | add.s()
+""",
+    "calls in older Celery": """
+    app.send_task("slow")  # W143
+    app.send_task(slow.name)  # W143
+    app.send_task("slow", expires=None), slow.delay(), app.send_task(add.name)
+    add.starmap([]).set(countdown=4)  # W143
+    add.chunks([], 2).on_error(add.s())  # W143
+    add.map([]).apply_async(countdown=4)
+    raise exceptions.Reject  # W143
+    raise exceptions.Reject("no", requeue=False)  # W143
+    raise exceptions.Reject("later", requeue=True)
+@shared_task(name="slow", expires=2)
+def slow(): return 1
+""",
     "savepoints": """
     with transaction.atomic():
         savepoint = transaction.savepoint()

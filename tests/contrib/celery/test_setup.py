@@ -63,6 +63,21 @@ def test_an_old_setting_name_applies_unless_the_new_one_is_set(app, settings):
     assert not app.conf.task_always_eager
 
 
+def test_a_check_reports_a_setting_that_the_app_replaces(app, settings):
+    settings.CELERY_TASK_TIME_LIMIT = settings.CELERY_TASK_SOFT_TIME_LIMIT = 30
+    app.conf.update(task_time_limit=60, task_soft_time_limit=30, task_acks_late=True)
+    [message] = check_celery()
+    assert (message.id, message.hint) == (
+        "dhara.W110",
+        "To keep what Celery 5.6 does, set only CELERY_TASK_TIME_LIMIT.",
+    )
+
+
+def test_a_check_reports_an_old_name_that_is_set_on_the_app(app):
+    app.conf.update(CELERY_ALWAYS_EAGER=True)
+    assert [each.hint for each in check_celery()] == ["Rename it to CELERY_TASK_ALWAYS_EAGER, or remove it."]
+
+
 def test_a_setting_can_be_patched(app):
     with mock.patch.object(app.conf, "task_always_eager", True):
         assert app.conf["CELERY_TASK_ALWAYS_EAGER"]

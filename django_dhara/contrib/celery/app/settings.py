@@ -52,13 +52,15 @@ class Settings(MutableMapping[str, Any]):
     _source: Any
     _prefix: str
     _changes: dict[str, Any]
+    #: The keys that have been set on this object, as they were spelled.
+    _set_keys: set[str]
     _defaults: dict[str, Any]
 
     def __init__(self) -> None:
         defaults = {name: default for name, (default, _) in SUPPORTED_SETTINGS.items()}
         defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects modify these dicts in place
         defaults |= {"task_protocol": 2}  # libraries check this to detect support for headers
-        vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
+        vars(self).update(_source={}, _prefix="", _changes={}, _set_keys=set(), _defaults=defaults)
 
     def read_from(self, source: Any, namespace: str | None) -> None:
         """Read settings from a mapping, an object or a dotted path. `namespace` is the prefix of the setting names."""
@@ -69,13 +71,9 @@ class Settings(MutableMapping[str, Any]):
         name = self._normalize_name(key)
         if name in self._changes:
             return self._changes[name]
-        source = self._load_source()
         prefixed_names = (self._prefix + name.upper(), self._prefix + name) if self._prefix else ()
         for spelling in (*prefixed_names, name, _OLD_NAMES.get(name, key)):
-            value = (
-                source.get(spelling, _MISSING) if isinstance(source, Mapping) else getattr(source, spelling, _MISSING)
-            )
-            if value is not _MISSING:
+            if (value := self._read_source(spelling)) is not _MISSING:
                 return value
         if name not in self._defaults:
             raise KeyError(
@@ -85,6 +83,7 @@ class Settings(MutableMapping[str, Any]):
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._changes[self._normalize_name(key)] = value
+        self._set_keys.add(key)
         _state.declared.changes += 1
 
     def __delitem__(self, key: str) -> None:
@@ -125,9 +124,22 @@ class Settings(MutableMapping[str, Any]):
 
         This applies only if the app has a namespace.
         """
-        keys = set(self._source_keys() if self._prefix else ())
+        keys = {*self._source_keys(), *self._set_keys} if self._prefix else set()
         new_names = {old: self._prefix + name.upper() for old, name in sorted(_NEW_NAMES.items())}
         return {old: new for old, new in new_names.items() if old in keys and new not in keys}
+
+    def overridden(self) -> dict[str, str]:
+        """Map each supported setting that was set on this object to the prefixed setting whose value it hides."""
+        spellings = {name: self._prefix + name.upper() for name in SUPPORTED_SETTINGS if name in self._changes}
+        return {
+            name: spelling
+            for name, spelling in spellings.items()
+            if self._prefix and self._read_source(spelling) not in (_MISSING, self._changes[name])
+        }
+
+    def _read_source(self, key: str) -> Any:
+        source = self._load_source()
+        return source.get(key, _MISSING) if isinstance(source, Mapping) else getattr(source, key, _MISSING)
 
     def _source_keys(self) -> Iterable[str]:
         source = self._load_source()

@@ -1,0 +1,93 @@
+"""Rules for code that behaves differently in Celery 5.6 and 5.7. Dhara mostly follows 5.7."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from typing import Any
+
+from django_dhara.contrib.celery import _loading, canvas
+from django_dhara.contrib.celery._audit.module import Finding, Module, argument_of, is_a, keywords_of, method_of
+from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.exceptions import Reject
+
+_ADD_ERRBACK = ("link_error", "on_error")
+
+
+def check_chord_countdown(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if "countdown" in keywords_of(node) and _outline(module, node)[:2] in ("gt", "gg"):
+        difference = "This countdown delays the header of the chord. In Celery 5.6, it delays the body."
+        yield Finding("W143", difference, "Move it to the signatures that should wait, with set(countdown=...).")
+
+
+def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return) -> Iterator[Finding]:
+    after_header = _outline(module, node.value).partition("g")[2]
+    if node.value is None or after_header in ("", "t"):
+        return
+    if any(method_of(each) in _ADD_ERRBACK for each in module.with_origins([node.value])):
+        difference = "If a member of a group fails, the errbacks of the next step run. Celery 5.6 may skip them here."
+        yield Finding("W143", difference, "Make sure that they are safe to run in that case.")
+
+
+def _outline(module: Module, node: Any, seen: tuple[Any, ...] = ()) -> str:
+    """Return a letter for each step of a flow: "g" for a group, and "t" for anything else."""
+    node = module.origin(node)
+    called = module.value(getattr(node, "func", None))
+    steps = [] if node in seen else _parts(module, node, called)
+    header = "g" if called is canvas.group or called is canvas.chord else ""
+    return header + "".join(_outline(module, step, (*seen, node)) for step in steps if step) or "t"
+
+
+def _parts(module: Module, node: Any, called: Any) -> list[Any]:
+    if called is canvas.chord:
+        return [argument_of(node, 1, "body")]
+    if called is canvas.chain:
+        return [*node.args]
+    if isinstance(node, ast.BinOp) and is_a(module.value(node), canvas.chain):
+        return [node.left, node.right]
+    if is_a(called, canvas.Signature):
+        return [node.func, argument_of(node, 0, "body") if is_a(called, canvas.chord) else None]
+    return [node.func.value] if method_of(node) and is_a(module.owner(node), canvas.Signature) else []
+
+
+def check_sent_options(module: Module, node: ast.Call) -> Iterator[Finding]:
+    is_sent = method_of(node) == "send_task" and is_a(module.owner(node), Celery)
+    name = argument_of(node, 0, "name") if is_sent else None
+    task = _loading.task_named(text) if (text := module.text(name)) else module.value(getattr(name, "value", None))
+    if not is_a(task, Task) or task.is_foreign:
+        return
+    own = {
+        "expires": task.expires,
+        "priority": task.priority or task.app.conf.task_default_priority,
+        "queue": task.queue,
+    }
+    for option in (option for option, value in own.items() if value and option not in keywords_of(node)):
+        difference = f"This call uses the task's own {option!r}. In Celery 5.6, send_task() ignores it."
+        yield Finding("W143", difference, f"To keep ignoring it, pass {option}=None.")
+
+
+def check_map_options(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if method_of(node) in ("link", "set", *_ADD_ERRBACK) and is_a(module.owner(node), canvas.Signature):
+        kind = method_of(module.origin(getattr(node.func, "value", None)))
+        if kind in ("chunks", "map", "starmap"):
+            difference = f"{method_of(node)}() takes effect here. Celery 5.6 may ignore it after {kind}()."
+            yield Finding("W143", difference, "Remove it if you do not want it.")
+
+
+def check_reject(module: Module, node: ast.Raise) -> Iterator[Finding]:
+    error: Any = node.exc
+    is_call = isinstance(error, ast.Call)
+    is_requeued = is_call and module.value(argument_of(error, 1, "requeue")) is True
+    if module.value(error.func if is_call else error) is Reject and not is_requeued:
+        difference = "Without requeue, the task fails and its errbacks run. In Celery 5.6, it stays PENDING."
+        yield Finding("W143", difference, "To end the task without a failure, raise Ignore.")
+
+
+RULES = (
+    (ast.Call, check_chord_countdown),
+    (ast.Assign | ast.Expr | ast.Return, check_chord_errback),
+    (ast.Call, check_sent_options),
+    (ast.Call, check_map_options),
+    (ast.Raise, check_reject),
+)
