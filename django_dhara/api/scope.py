@@ -42,13 +42,15 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
     """Reject query parameters that the endpoint does not accept, so that a misspelled filter is not silently ignored.
 
     Raises:
-        Problem: the request has an unknown parameter.
+        Problem: the request has an unknown parameter, or different values for one parameter.
     """
     unknown_names = sorted(request.GET.keys() - query.model_fields.keys())
     if unknown_names:
         raise Problem(
             "invalid", "There is no such parameter.", errors=[(plain(name), "unknown") for name in unknown_names]
         )
+    if repeated := [(name, "repeated") for name, values in request.GET.lists() if len({*values}) > 1]:
+        raise Problem("invalid", "A parameter takes only one value. Send a request for each value.", errors=repeated)
 
 
 def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[object]:

@@ -71,6 +71,8 @@ def test_no_endpoint_ignores_input_that_could_change_what_it_does(api, scene, na
     parameters = [parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "query"]
     if parameters:
         problem(api(method, f"{url}unused=1", valid), 400, "unused")
+    for parameter in {"backend", "queue", "type", "key"} & {*parameters}:
+        problem(api(method, f"{url}{parameter}=other&{parameter}=default", valid), 400, parameter)
     if method != "GET":
         for field in "from_step", *(valid or {}).keys() - {"tasks"}:
             problem(api(method, f"{url}{field}=other", valid), 400, field)
