@@ -133,6 +133,25 @@ def ping(): return "pong"
 @shared_task(name="slow", expires=2)
 def slow(): return 1
 """,
+    "hooks": """
+    AsyncResult(self.request.id), add.delay(self.request.id)
+class Reporting(Task):
+    def after_return(self, status, value, task_id, *rest):
+        self.AsyncResult(task_id).forget()  # W143
+        add.delay(task_id)  # W143
+        add.delay(value)
+    def apply_async(self, *args, **options):  # W142
+        return super().apply_async(*args, **options)
+@signals.task_success.connect
+def announce(sender, **named):
+    add.delay(sender.request.id)  # W143
+def finalize(**named):
+    all(AsyncResult(each).ready() for each in "ab")  # W143
+signals.task_postrun.connect(finalize)
+@signals.task_prerun.connect
+def begin(task_id, **named):
+    add.delay(task_id, None)
+""",
     "savepoints": """
     with transaction.atomic():
         savepoint = transaction.savepoint()

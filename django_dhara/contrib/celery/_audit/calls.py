@@ -17,7 +17,8 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone, translation
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _lookup, _sending, canvas, signals, states
+from django_dhara.contrib.celery import _lookup, _sending, canvas, states
+from django_dhara.contrib.celery._audit.hooks import FINAL_HOOKS
 from django_dhara.contrib.celery._audit.module import (
     SENDERS,
     Finding,
@@ -53,8 +54,6 @@ _INSPECTIONS = {
 #: Functions whose results differ between workers.
 _VARYING = ("choice", "gethostname", "getpid", "hash", "now", "randbelow", "randint", "random", "randrange", "uniform")
 _COLLECTIONS = ast.GeneratorExp | ast.List | ast.ListComp | ast.Tuple
-_TIMING_HEADERS = ("eta", "expires", "timelimit")
-_FINAL_HOOKS = ("after_return", "on_failure", "on_success")
 _CHANGES = ("append", "extend", "freeze", "link", "link_error", "on_error", "set", "set_immutable", "update")
 _USE_PROCESSES = "Start workers with --processes."
 
@@ -114,7 +113,7 @@ def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
         if (is_other and not is_of_hook) or module.text(argument_of(node, 1, "state")) in states.READY_STATES:
             remedy = "To end the task, return a value or raise an exception. Store permanent state in a model."
             yield Finding("W141", "update_state() refuses a final state, and the id of another task.", remedy)
-        elif any(getattr(each, "name", "") in _FINAL_HOOKS for each in module.ancestors(node)):
+        elif any(getattr(each, "name", "") in FINAL_HOOKS for each in module.ancestors(node)):
             difference = "A state that is reported in this hook is replaced by SUCCESS or FAILURE."
             yield Finding("W143", difference, "Poll for those states, or store the state in a model.")
 
@@ -299,19 +298,6 @@ def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
             yield Finding("W144", difference, "As in Celery, a rollback keeps the task. You can filter that warning.")
 
 
-def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
-    if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
-        return
-    inner = list(ast.walk(node))
-    if not (node.args.kwarg and any(isinstance(each, ast.keyword) and each.arg is None for each in inner)):
-        difference = "This apply_async() drops options, so its tasks cannot come later in a chain, or be callbacks."
-        yield Finding("W142", difference, "Pass all **options on to super().apply_async().")
-    limit = int(_lookup.get_backend().settings.database == DEFAULT_DB_ALIAS)
-    if sum(method_of(each) == "on_commit" for each in inner) > limit:
-        difference = "Chains and groups cannot wait for a task that this apply_async() puts off."
-        yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
-
-
 def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
     if module.value(node.func) is not crontab:
         return
@@ -406,30 +392,6 @@ def _is_task_id(module: Module, node: Any, depth: int = 8) -> bool:
     return isinstance(node, ast.Name) and depth > 0 and _is_task_id(module, module.origin(node), depth - 1)
 
 
-def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:
-    name = module.text(node.slice)
-    if isinstance(node.ctx, ast.Store) and name in _TIMING_HEADERS and "headers" in ast.unparse(node.value):
-        difference = f"A change to the header {name!r} has no effect."
-        yield Finding("W143", difference, "Pass the option in the call, or override apply_async().")
-
-
-def check_published_kwargs(module: Module, node: ast.Subscript | ast.Attribute) -> Iterator[Finding]:
-    is_write = node.attr in ("setdefault", "update") if isinstance(node, ast.Attribute) else type(node.ctx) is ast.Store
-    if is_write and _is_published_kwargs(module, module.origin(node.value)):
-        difference = "Every task must accept a keyword argument that is added here, even if task_prerun removes it."
-        yield Finding("W143", difference, "Pass the value in `headers`, and read it from `task.request`.")
-
-
-def _is_published_kwargs(module: Module, node: Any) -> bool:
-    targets = module.parent(node)
-    if isinstance(targets, ast.Tuple) and targets.elts[1:2] == [node]:  # args, kwargs, embed = body
-        body = module.origin(getattr(module.parent(targets), "value", None))
-    else:
-        body = module.origin(node.value) if isinstance(node, ast.Subscript) and module.value(node.slice) == 1 else None
-    is_body = isinstance(body, ast.arg) and body.arg == "body" and module.parent(body).kwarg is not None
-    return is_body and any(module.value(each) is signals.before_task_publish for each in module.nodes)
-
-
 def _is_in_body(node: ast.AST, block: ast.Try) -> bool:
     return any(node in ast.walk(statement) for statement in block.body)
 
@@ -446,15 +408,6 @@ def check_exit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
             "A terminated task gets CancelledError instead of SystemExit, and a hard time limit raises nothing."
         )
         yield Finding("W143", difference, "Clean up in `finally`, and set a soft time limit.")
-
-
-def check_late_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding]:
-    if node.attr not in ("on_configure", "on_after_configure") or not is_a(module.value(node.value), Celery):
-        return
-    if not isinstance(module.origin(node.value), ast.Call | ast.arg):  # the app was created in another module
-        difference = f"This receiver is called. Celery may have sent {node.attr} before it imports this module."
-        remedy = "If Celery never called it, remove it: its entries would start to run, and replace others by name."
-        yield Finding("W143", difference, remedy)
 
 
 def _is_in_task_class(module: Module, node: ast.AST) -> bool:
@@ -544,18 +497,14 @@ RULES = (
     (ast.Call, check_atomic_class),
     (ast.Call, check_connection),
     (ast.Raise | ast.Expr | ast.Return, check_rollback),
-    (ast.FunctionDef, check_override),
     (ast.Call, check_retry),
     (ast.Call | ast.Attribute, check_retry_limit),
     (ast.Attribute, check_errback),
     (ast.Attribute, check_errback_request),
     (ast.Attribute, check_hostname),
     (ast.Subscript | ast.FormattedValue, check_shortened_id),
-    (ast.Subscript, check_header),
-    (ast.Subscript | ast.Attribute, check_published_kwargs),
     (ast.ExceptHandler, check_soft_limit),
     (ast.ExceptHandler, check_exit),
-    (ast.Attribute, check_late_receiver),
     (ast.Attribute | ast.Call, check_threads),
     (ast.Call, check_lasting_setup),
 )

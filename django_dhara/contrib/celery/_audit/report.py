@@ -14,14 +14,14 @@ from django.core.checks import CheckMessage, Info, Warning
 from django.utils.log import AdminEmailHandler
 
 from django_dhara.contrib.celery import _lookup, _options, _relay, _state
-from django_dhara.contrib.celery._audit import calls, names, pickled, versions, workers
+from django_dhara.contrib.celery._audit import calls, hooks, names, pickled, versions, workers
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.tasks import sources
 
 #: A line with this comment is not reported.
 CHECKED = "# dhara: checked"
-_RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *pickled.RULES, *versions.RULES, *workers.RULES)
+_RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *hooks.RULES, *pickled.RULES, *versions.RULES, *workers.RULES)
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
     "A rollback also undoes revoke().",
@@ -34,6 +34,8 @@ _GENERAL_DIFFERENCES = (
         "Errbacks run later, each in its own task: after on_failure(), in any order, and without the tenant, the "
         "language or other context of the failed run."
     ),
+    "Hooks and signals of a run are called before its outcome is stored, so AsyncResult does not show it yet.",
+    "A plain retry does not pass through apply_async(), routers or the publish signals.",
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",

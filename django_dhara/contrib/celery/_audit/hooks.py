@@ -1,0 +1,106 @@
+"""Rules for hooks, receivers of signals, and overrides of `apply_async`."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS
+
+from django_dhara.contrib.celery import _lookup, signals
+from django_dhara.contrib.celery._audit.module import SENDERS, Finding, Function, Module, is_a, layer_classes, method_of
+from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.result import AsyncResult
+
+FINAL_HOOKS = ("after_return", "on_failure", "on_success")
+_FINAL_SIGNALS = (signals.task_failure, signals.task_postrun, signals.task_retry, signals.task_success)
+_TASK_ID_RE = re.compile(r"task_id|request\.id")
+_TIMING_HEADERS = ("eta", "expires", "timelimit")
+
+
+def check_early_result(module: Module, node: ast.Call) -> Iterator[Finding]:
+    is_lookup = method_of(node) == "AsyncResult"
+    if not ((is_lookup or method_of(node) in SENDERS) and is_a(module.value(node), AsyncResult)):
+        return
+    has_id = is_lookup or any(_TASK_ID_RE.search(ast.unparse(each)) for each in module.with_origins([node]))
+    if has_id and any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function)):
+        difference = "This runs before the task's outcome is stored, so its id still finds a STARTED task."
+        yield Finding("W143", difference, "Use the outcome that this function receives, or use link and link_error.")
+
+
+def _follows_run(module: Module, function: Function) -> bool:
+    """Return whether this is a hook or a receiver that is called at the end of a run."""
+    connections = [each for each in module.nodes if method_of(each) == "connect"]
+    uses = [each for each in connections if function in map(module.origin, ast.walk(each))]
+    values = [module.value(each) for use in (*function.decorator_list, *uses) for each in ast.walk(use)]
+    return function.name in (*FINAL_HOOKS, "on_retry") or any(
+        value is each for value in values for each in _FINAL_SIGNALS
+    )
+
+
+def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
+    owner = {"apply_async": Task, "send_task": Celery}.get(node.name)
+    if owner is None or owner not in layer_classes(module.value(module.parent(node))):
+        return
+    if "retries" in (source := ast.unparse(node)) or "on_commit" not in source:
+        difference = f"A retry with the same arguments and options does not pass through this {node.name}()."
+        yield Finding("W142", difference, "If retries need it too, override retry() or on_retry().")
+
+
+def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
+    if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
+        return
+    inner = list(ast.walk(node))
+    if not (node.args.kwarg and any(isinstance(each, ast.keyword) and each.arg is None for each in inner)):
+        difference = "This apply_async() drops options, so its tasks cannot come later in a chain, or be callbacks."
+        yield Finding("W142", difference, "Pass all **options on to super().apply_async().")
+    limit = int(_lookup.get_backend().settings.database == DEFAULT_DB_ALIAS)
+    if sum(method_of(each) == "on_commit" for each in inner) > limit:
+        difference = "Chains and groups cannot wait for a task that this apply_async() puts off."
+        yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
+
+
+def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:
+    name = module.text(node.slice)
+    if isinstance(node.ctx, ast.Store) and name in _TIMING_HEADERS and "headers" in ast.unparse(node.value):
+        difference = f"A change to the header {name!r} has no effect."
+        yield Finding("W143", difference, "Pass the option in the call, or override apply_async().")
+
+
+def check_published_kwargs(module: Module, node: ast.Subscript | ast.Attribute) -> Iterator[Finding]:
+    is_write = node.attr in ("setdefault", "update") if isinstance(node, ast.Attribute) else type(node.ctx) is ast.Store
+    if is_write and _is_published_kwargs(module, module.origin(node.value)):
+        difference = "Every task must accept a keyword argument that is added here, even if task_prerun removes it."
+        yield Finding("W143", difference, "Pass the value in `headers`, and read it from `task.request`.")
+
+
+def _is_published_kwargs(module: Module, node: Any) -> bool:
+    targets = module.parent(node)
+    if isinstance(targets, ast.Tuple) and targets.elts[1:2] == [node]:  # args, kwargs, embed = body
+        body = module.origin(getattr(module.parent(targets), "value", None))
+    else:
+        body = module.origin(node.value) if isinstance(node, ast.Subscript) and module.value(node.slice) == 1 else None
+    is_body = isinstance(body, ast.arg) and body.arg == "body" and module.parent(body).kwarg is not None
+    return is_body and any(module.value(each) is signals.before_task_publish for each in module.nodes)
+
+
+def check_late_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding]:
+    if node.attr not in ("on_configure", "on_after_configure") or not is_a(module.value(node.value), Celery):
+        return
+    if not isinstance(module.origin(node.value), ast.Call | ast.arg):  # the app was created in another module
+        difference = f"This receiver is called. Celery may have sent {node.attr} before it imports this module."
+        remedy = "If Celery never called it, remove it: its entries would start to run, and replace others by name."
+        yield Finding("W143", difference, remedy)
+
+
+RULES = (
+    (ast.Call, check_early_result),
+    (ast.FunctionDef, check_skipped_override),
+    (ast.FunctionDef, check_override),
+    (ast.Subscript, check_header),
+    (ast.Subscript | ast.Attribute, check_published_kwargs),
+    (ast.Attribute, check_late_receiver),
+)
