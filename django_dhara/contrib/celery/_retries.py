@@ -10,6 +10,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from inspect import Parameter, ismethod
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import signature
@@ -108,7 +109,7 @@ def record_retry(request: Context, retry: Retry) -> None:
 
     If a function catches its own `Retry` with `except Exception` and calls `retry()` again, that counts as one retry.
     """
-    request.next_try, retries = retry, request.next_tries
+    request.next_try, retries, retry.requested_at = retry, request.next_tries, monotonic()
     if retries is None:
         return
     if retries and retries[-1].__traceback__ and _retry_arguments(retries[-1]) == _retry_arguments(retry):

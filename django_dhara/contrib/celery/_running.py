@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from socket import gethostname
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -186,7 +187,7 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     context, last_retry = request.dhara, retries[-1]
     assert context is not None
     same_call = task.signature(*arguments or (request.args, request.kwargs))
-    calls = [(retry.sig or same_call, _retry_delay_seconds(retry)) for retry in retries]
+    calls = [(retry.sig or same_call, _remaining_delay(retry)) for retry in retries]
     call, seconds = calls[-1]
     is_unchanged = _values.comparable((list(call.args), call.kwargs)) == _values.comparable(arguments)
     is_unchanged &= call.options.keys().isdisjoint(_sending.OPTIONS)
@@ -237,9 +238,12 @@ def _outcome_of_retry(result: Any) -> Any:
     return result.get()
 
 
-def _retry_delay_seconds(retry: Retry) -> float:
-    delay = _options.to_datetime(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
-    return max(_options.to_timedelta(delay or 0, "countdown").total_seconds(), 0)
+def _remaining_delay(retry: Retry) -> float:
+    """Return the seconds until a retry is due. Whole seconds of cleanup since `retry()` count toward its countdown."""
+    if isinstance(retry.when, datetime):
+        return max(float((_options.to_datetime(retry.when) - timezone.now()).total_seconds()), 0)
+    elapsed = 0 if retry.requested_at is None else int(monotonic() - retry.requested_at)
+    return max(_options.to_timedelta(retry.when or 0, "countdown").total_seconds() - elapsed, 0)
 
 
 def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:

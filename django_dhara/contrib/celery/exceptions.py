@@ -63,6 +63,9 @@ class TaskPredicate(CeleryError):
 class Retry(TaskPredicate):
     """Raised by `Task.retry`. `sig` is the signature to run, and `when` is a datetime or a delay in seconds."""
 
+    #: When `Task.retry` was called, by the monotonic clock. The delay counts from then.
+    requested_at: float | None = None
+
     def __init__(
         self,
         message: str | None = None,

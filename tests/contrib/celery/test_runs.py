@@ -625,3 +625,16 @@ def test_a_time_limit_of_zero_does_not_turn_off_the_limit_of_the_app(app):
     app.conf.update(task_time_limit=9, task_soft_time_limit=7)
     native = app.task(time_limit=0, soft_time_limit=0)(lambda: None).native
     assert (native.timeout, native.soft_timeout) == (9, 7)
+
+
+@pytest.mark.parametrize("kwargs", [None, {"is_new_row": True}])
+def test_the_countdown_of_a_retry_includes_the_cleanup_after_it(app, kwargs):
+    @app.task(bind=True)
+    def clean_up_slowly(self, is_new_row=False):
+        retry = self.retry(countdown=600, kwargs=kwargs, throw=False)
+        retry.requested_at -= 500
+        raise retry
+
+    clean_up_slowly.delay()
+    run_one()
+    assert 50 < (Row.objects.get(state="PENDING").run_at - datetime.now(UTC)).total_seconds() <= 100

@@ -36,6 +36,7 @@ _GENERAL_DIFFERENCES = (
     ),
     "Hooks and signals of a run are called before its outcome is stored, so AsyncResult does not show it yet.",
     "A plain retry does not pass through apply_async(), routers or the publish signals.",
+    "retry() and replace() take effect when the run ends. They are lost if it is stopped first, as at a time limit.",
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
@@ -48,6 +49,7 @@ _GENERAL_DIFFERENCES = (
         "Long messages of exceptions are shortened."
     ),
     "Each worker replaces beat and needs its settings and environment, unless started with --no-schedule.",
+    "An entry of beat runs only once for all the times that it has missed while no worker was running.",
     "Workers add no handler to the root logger. Add one in LOGGING to see your tasks' INFO lines.",
     (
         "Tasks with {first} priority numbers run first. Each "
