@@ -220,7 +220,7 @@ def _send_retry(task: Task, call: Signature, options: dict[str, Any], position: 
     if task.app.conf.task_always_eager:
         return send_directly()
     send = partial(task.apply_async, call.args, call.kwargs, **{"task_id": position.continues, **options})
-    result = _sending.try_enqueue(task.name, position, send)
+    result = _sending.enqueue_step(task.name, position, send, prefers_row=True)
     has_run = isinstance(result, EagerResult) and result.state in (states.SUCCESS, states.FAILURE, states.IGNORED)
     if has_run or getattr(result, "enqueued", None):
         return result

@@ -15,7 +15,7 @@ from django.db import connections
 from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _publishing, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
-from django_dhara.contrib.celery.result import AsyncResult, GroupResult, native_result_of
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
@@ -118,24 +118,37 @@ class FlowPosition:
 _pending_step: ContextVar[tuple[str, FlowPosition, list[AsyncResult]] | None] = ContextVar("dhara_step", default=None)
 
 
-def enqueue_step(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
+def enqueue_step(
+    name: str, position: FlowPosition, apply_async: Callable[[], Any], *, prefers_row: bool = False
+) -> Any:
     """Call a step's `apply_async`, which the project may have overridden, and return the step's result.
 
     The position is passed in a context variable, since an override may reject extra options. An override may also
     return nothing, or put the call off with `on_commit()`. Later steps and the flow's result need the row, so that
     callback is called at once. Workers still cannot see the task before the commit. Of several callbacks, none is
     called, because there is no telling which of them does something else.
+
+    Args:
+        prefers_row: return the task's own row, if it has one, even if the override returns another result.
     """
     connection = connections[_lookup.get_backend().settings.database]
     earlier_callbacks, results = len(connection.run_on_commit), list[AsyncResult]()
     token = _pending_step.set((name, position, results))
     try:
         returned = apply_async()
-        while not results and len(connection.run_on_commit) == earlier_callbacks + 1:
+        while not results and _is_put_off(returned, connection.run_on_commit[earlier_callbacks:]):
             connection.run_on_commit.pop()[1]()
     finally:
         _pending_step.reset(token)
-    return results[-1] if results and not isinstance(returned, AsyncResult | GroupResult) else returned
+    is_returned = isinstance(returned, AsyncResult | GroupResult) and not prefers_row
+    return results[-1] if results and not is_returned else returned
+
+
+def _is_put_off(returned: Any, callbacks: list[Any]) -> bool:
+    """Return whether an override has left the call to one callback, and not run it or enqueued another task instead."""
+    has_happened = isinstance(returned, EagerResult) or (isinstance(returned, AsyncResult) and returned.enqueued)
+    is_ours = any(str(getattr(each[1], "__module__", "")).startswith("django_dhara.enqueue") for each in callbacks)
+    return len(callbacks) == 1 and not (has_happened or is_ours)
 
 
 #: The latest retries that were enqueued without `apply_async`, by task name, id and number. If an override has only put
@@ -146,13 +159,6 @@ bypassed_retries: deque[tuple[tuple[str, str, int], AsyncResult]] = deque(maxlen
 def _find_bypassed_retry(task: Task, options: Mapping[str, Any]) -> AsyncResult | None:
     key = task.name, str(options.get("task_id")), options.get("retries", 0)
     return dict(bypassed_retries.copy()).get(key) if key[2] else None
-
-
-def try_enqueue(name: str, position: FlowPosition, apply_async: Callable[[], Any]) -> Any:
-    """Like `enqueue_step`, but prefer the task's own row to what an override returns."""
-    returned = []
-    result = enqueue_step(name, position, lambda: returned.append(apply_async()))
-    return result or returned[0]
 
 
 def _get_step(task: Task) -> tuple[FlowPosition, list[AsyncResult]]:

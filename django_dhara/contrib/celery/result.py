@@ -21,7 +21,7 @@ from django_dhara.contrib.celery._unmapped import (
     unsupported_stub,
     warn,
 )
-from django_dhara.contrib.celery.exceptions import NotSupported, UncommittedTimeout
+from django_dhara.contrib.celery.exceptions import NotSupported, TaskRevokedError, UncommittedTimeout
 from django_dhara.database.sql import chunks
 from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.states import State
@@ -338,7 +338,7 @@ class EagerResult(AsyncResult):
 
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
         """Only change the state, as Celery does. The task has already ended."""
-        self._eager_status = self._eager_status._replace(state=states.REVOKED)
+        self._eager_status = Status(states.REVOKED, TaskRevokedError("revoked"))
 
     def forget(self) -> None:
         """Do nothing, since nothing is stored."""

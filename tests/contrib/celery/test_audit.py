@@ -171,6 +171,8 @@ def begin(task_id, **named):
         except Exception: add.delay()  # W144
         try: other.get_or_create()
         except IntegrityError: add.delay()
+        try: other.get_or_create(), other.create()
+        except  IntegrityError: add.delay()  # W144
         try: other.parse()
         except (InvalidDataError, other.kombu.exceptions.OperationalError): add.delay()
         except Exception: add.delay()
@@ -353,7 +355,7 @@ def poll(self):
     print(own.split("-")[0])  # W143
     print(own.partition("-")[0])  # W143
     print(f"{own:.8}")  # W143
-    print(own[:36], own.split("/")[0], f"{own:>40}", other.pull_request.id[:8])
+    print(own[:36], own.split("/")[0], f"{own:.>40}", other.pull_request.id[:8])
     print(own.replace("-", "")[0:12])  # W143
     print(add.delay().id[:8])  # W143
     print(other.celery_task_id[:8])  # W143

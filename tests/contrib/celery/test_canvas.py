@@ -372,6 +372,21 @@ def test_a_flow_has_results_although_its_only_steps_return_none(app, base, eithe
     assert (members[0].get(), members[1].state, single.get()) == ([1], "REVOKED", [3])
 
 
+def test_a_member_that_runs_inline_or_enqueues_another_task_calls_no_commit_callback(app, echo):
+    class Inline(Task):
+        def apply_async(self, args, kwargs, **options):
+            return self.apply(args, kwargs)
+
+    class Delegating(Task):
+        def apply_async(self, *args, **options):
+            delegated.append(echo.delay())
+
+    notify, delegated = mock.Mock(), []
+    inline = app.task(base=Inline, name="inline")(lambda: transaction.on_commit(notify))
+    group(app.task(base=Delegating, name="delegating")(lambda: 1).s(), inline.s()).delay()
+    assert (notify.called, delegated[0].enqueued.committed) == (False, False)
+
+
 def test_other_commit_callbacks_still_wait_for_the_commit(app, echo):
     class Notifying(AfterCommit):
         def apply_async(self, *args, **options):

@@ -234,6 +234,8 @@ def test_revoking_an_eager_result_cancels_nothing(echo):
     waiting = echo.apply_async(task_id="mine")
     (eager := echo.apply(task_id="mine")).revoke()
     assert (waiting.state, eager.state) == ("PENDING", "REVOKED")
+    with pytest.raises(exceptions.TaskRevokedError):
+        eager.get()
 
 
 def test_a_task_that_starts_while_it_is_being_revoked_is_not_canceled(echo, monkeypatch):

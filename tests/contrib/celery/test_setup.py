@@ -66,6 +66,7 @@ def test_an_old_setting_name_applies_unless_the_new_one_is_set(app, settings):
 def test_a_check_reports_a_setting_that_the_app_replaces(app, settings):
     settings.CELERY_TASK_TIME_LIMIT = settings.CELERY_TASK_SOFT_TIME_LIMIT = 30
     app.conf.update(task_time_limit=60, task_soft_time_limit=30, task_acks_late=True)
+    settings.CELERY_TASK_DEFAULT_QUEUE, app.conf["CELERY_TASK_DEFAULT_QUEUE"] = "old", "new"
     [message] = check_celery()
     assert (message.id, message.hint) == (
         "dhara.W110",

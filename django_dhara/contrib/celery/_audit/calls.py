@@ -45,7 +45,7 @@ _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, can
 _PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
 _DATABASE_ERROR_RE = re.compile(r"(?<!kombu.exceptions.)\b(Data|Database|Integrity|Operational)Error\b")
 _WRITES = {"bulk_create", "create", "save"}
-_WITH_SAVEPOINT = {"atomic", "get_or_create", "update_or_create"}
+_WITH_SAVEPOINT = {"get_or_create", "update_or_create"}
 _INSPECTIONS = {
     "active": "may still list a task for a moment after its function has returned",
     "reserved": "is nearly always empty, since tasks wait in the database",
@@ -264,7 +264,7 @@ def check_broken_transaction(module: Module, node: ast.ExceptHandler) -> Iterato
     calls = {method_of(each) for statement in module.parent(node).body for each in ast.walk(statement)}
     caught = ast.unparse(node.type) if node.type else "Exception"
     is_caught = _DATABASE_ERROR_RE.search(caught) or (caught == "Exception" and calls & _WRITES)
-    if not is_caught or calls & _WITH_SAVEPOINT:
+    if not is_caught or "atomic" in calls or (calls & _WITH_SAVEPOINT and not calls & _WRITES):
         return
     if _transactions(module, node) and any(_enqueues(module, each) for each in ast.walk(node)):
         difference = "A database error breaks the transaction, so an enqueue here then fails. Celery sends the task."
@@ -372,7 +372,9 @@ def _keeps_only_start(node: ast.AST) -> bool:
             return True
         case ast.Subscript(ast.Call(ast.Attribute(_, "split" | "partition"), [ast.Constant("-"), *_]), ast.Constant(0)):
             return True
-    return isinstance(node, ast.FormattedValue) and bool(node.format_spec and "." in ast.unparse(node.format_spec))
+    return isinstance(node, ast.FormattedValue) and bool(
+        re.search(r"\.\d", ast.unparse(node.format_spec or node.value))
+    )
 
 
 def _is_task_id(module: Module, node: Any, depth: int = 8) -> bool:

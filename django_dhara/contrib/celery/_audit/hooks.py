@@ -27,14 +27,13 @@ def check_early_result(module: Module, node: ast.Call) -> Iterator[Finding]:
         return
     has_id = is_lookup or any(_TASK_ID_RE.search(ast.unparse(each)) for each in module.with_origins([node]))
     if has_id and any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function)):
-        difference = "This runs before the task's outcome is stored, so its id still finds a STARTED task."
+        difference = "This runs before the outcome is stored, so the task's own id still finds a STARTED task."
         yield Finding("W143", difference, "Use the outcome that this function receives, or use link and link_error.")
 
 
 def _follows_run(module: Module, function: Function) -> bool:
     """Return whether this is a hook or a receiver that is called at the end of a run."""
-    connections = [each for each in module.nodes if method_of(each) == "connect"]
-    uses = [each for each in connections if function in map(module.origin, ast.walk(each))]
+    uses = module.connections.get(function, ())
     values = [module.value(each) for use in (*function.decorator_list, *uses) for each in ast.walk(use)]
     return function.name in (*FINAL_HOOKS, "on_retry") or any(
         value is each for value in values for each in _FINAL_SIGNALS

@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import reduce
+from functools import cached_property, reduce
 from importlib.util import resolve_name
 from inspect import getattr_static
 from pathlib import Path
@@ -114,6 +114,15 @@ class Module:
         for node in self.nodes:
             for bound_name, binding in self._bound_by(node).items():
                 self._bindings.setdefault((next(self._scopes(node)), bound_name), []).append(binding)
+
+    @cached_property
+    def connections(self) -> dict[Any, list[ast.AST]]:
+        """The calls of `connect()`, by each function or value that they name."""
+        found: dict[Any, list[ast.AST]] = {}
+        for call in (each for each in self.nodes if method_of(each) == "connect"):
+            for part in ast.walk(call):
+                found.setdefault(self.origin(part), []).append(call)
+        return found
 
     def parent(self, node: ast.AST) -> Any:
         return self._parents.get(node)

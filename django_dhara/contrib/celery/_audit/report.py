@@ -35,7 +35,7 @@ _GENERAL_DIFFERENCES = (
         "language or other context of the failed run."
     ),
     "Hooks and signals of a run are called before its outcome is stored, so AsyncResult does not show it yet.",
-    "A plain retry does not pass through apply_async(), routers or the publish signals.",
+    "A retry with the same arguments and options skips apply_async(), routers and the publish signals.",
     "retry() and replace() take effect when the run ends. They are lost if it is stopped first, as at a time limit.",
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",

@@ -13,10 +13,12 @@ from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.exceptions import Reject
 
 _ADD_ERRBACK = ("link_error", "on_error")
+_MAX_PARTS = 100
 
 
 def check_chord_countdown(module: Module, node: ast.Call) -> Iterator[Finding]:
-    if "countdown" in keywords_of(node) and _outline(module, node)[:2] in ("gt", "gg"):
+    countdown = keywords_of(node).get("countdown")
+    if countdown and ast.unparse(countdown) not in ("0", "None") and _outline(module, node)[:2] in ("gt", "gg"):
         difference = "This countdown delays the header of the chord. In Celery 5.6, it delays the body."
         yield Finding("W143", difference, "Move it to the signatures that should wait, with set(countdown=...).")
 
@@ -30,13 +32,18 @@ def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return
         yield Finding("W143", difference, "Make sure that they are safe to run in that case.")
 
 
-def _outline(module: Module, node: Any, seen: tuple[Any, ...] = ()) -> str:
-    """Return a letter for each step of a flow: "g" for a group, and "t" for anything else."""
-    node = module.origin(node)
-    called = module.value(getattr(node, "func", None))
-    steps = [] if node in seen else _parts(module, node, called)
-    header = "g" if called is canvas.group or called is canvas.chord else ""
-    return header + "".join(_outline(module, step, (*seen, node)) for step in steps if step) or "t"
+def _outline(module: Module, node: Any) -> str:
+    """Return a letter for each step of a flow, up to `_MAX_PARTS`: "g" for a group, and "t" for anything else."""
+    letters, pending = "", [node]
+    for _ in range(_MAX_PARTS):
+        if not pending:
+            break
+        node = module.origin(pending.pop())
+        called = module.value(getattr(node, "func", None))
+        parts = [part for part in _parts(module, node, called) if part]
+        letters += "g" if called is canvas.group or called is canvas.chord else "" if parts else "t"
+        pending += reversed(parts)
+    return letters
 
 
 def _parts(module: Module, node: Any, called: Any) -> list[Any]:
@@ -78,7 +85,7 @@ def check_map_options(module: Module, node: ast.Call) -> Iterator[Finding]:
 def check_reject(module: Module, node: ast.Raise) -> Iterator[Finding]:
     error: Any = node.exc
     is_call = isinstance(error, ast.Call)
-    is_requeued = is_call and module.value(argument_of(error, 1, "requeue")) is True
+    is_requeued = is_call and ast.unparse(argument_of(error, 1, "requeue") or error) in ("1", "True")
     if module.value(error.func if is_call else error) is Reject and not is_requeued:
         difference = "Without requeue, the task fails and its errbacks run. In Celery 5.6, it stays PENDING."
         yield Finding("W143", difference, "To end the task without a failure, raise Ignore.")

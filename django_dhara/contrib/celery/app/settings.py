@@ -134,7 +134,9 @@ class Settings(MutableMapping[str, Any]):
         return {
             name: spelling
             for name, spelling in spellings.items()
-            if self._prefix and self._read_source(spelling) not in (_MISSING, self._changes[name])
+            if self._prefix
+            and spelling not in self._set_keys
+            and self._read_source(spelling) not in (_MISSING, self._changes[name])
         }
 
     def _read_source(self, key: str) -> Any:
