@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import cache
 from pkgutil import resolve_name
@@ -83,7 +83,7 @@ def to_timedelta(value: object, option: str) -> timedelta:
 
 def to_datetime(value: Any) -> Any:
     """Make a datetime aware or naive according to USE_TZ. A naive input is assumed to be UTC, as in Celery."""
-    timestamp = datetime.fromisoformat(value) if isinstance(value, str) else value
+    timestamp = datetime.fromisoformat(str(value)) if isinstance(value, str) or type(value) is date else value
     if not isinstance(timestamp, datetime):
         return timestamp
     aware_timestamp = timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)

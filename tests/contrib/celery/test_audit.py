@@ -135,11 +135,17 @@ def slow(): return 1
 """,
     "hooks": """
     AsyncResult(self.request.id), add.delay(self.request.id)
+    self.request.chord = None  # W143
+    self.request.delivery_info["priority"] = 0  # W143
+    self.request.delivery_info.update(priority=0)  # W143
+    self.request.chain = self.request.headers["a"] = self.request.mine = None
+    print(self.request.delivery_info["priority"])
 class Reporting(Task):
     def after_return(self, status, value, task_id, *rest):
         self.AsyncResult(task_id).forget()  # W143
         add.delay(task_id)  # W143
         add.delay(value)
+        self.request.chain = None  # W143
     def apply_async(self, *args, **options):  # W142
         return super().apply_async(*args, **options)
 @signals.task_success.connect

@@ -640,3 +640,8 @@ def test_the_countdown_of_a_retry_includes_the_cleanup_after_it(app, kwargs):
     clean_up_slowly.delay()
     run_one()
     assert 50 < (Row.objects.get(state="PENDING").run_at - datetime.now(UTC)).total_seconds() <= 100
+
+
+def test_a_date_as_eta_means_midnight_in_utc(echo):
+    echo.apply_async(eta=datetime(2100, 1, 2, tzinfo=UTC).date())
+    assert Row.objects.get().run_at == datetime(2100, 1, 2, tzinfo=UTC)

@@ -4,7 +4,7 @@ report.py   chooses the files, applies the rules and builds the messages
 module.py   a source file, and what its expressions stand for
 names.py    rules for imports, attributes and overridden methods
 calls.py    rules for options, results, transactions, schedules and threads
-hooks.py    rules for hooks, receivers of signals, and overrides of apply_async()
+hooks.py    rules for hooks, receivers of signals, changes to the request, and overrides of apply_async()
 pickled.py  the parameters and results of tasks that used pickle
 versions.py rules for code that behaves differently in Celery 5.6 and 5.7
 workers.py  rules for how workers are started, and for tasks of other services

@@ -141,6 +141,7 @@ def check_group(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]
         if may_be_single and method_of(following) != "si":
             difference = (
                 "If this group has one member, it passes on a list of one result, where Celery passes on the result. "
+                "Its member cannot stop the chain. "
                 "If it is empty, the next task may get other arguments than in Celery."
             )
             yield Finding("W143", difference, "Use chord(header, body), whose body always gets a list.")

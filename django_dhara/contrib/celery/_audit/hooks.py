@@ -1,4 +1,4 @@
-"""Rules for hooks, receivers of signals, and overrides of `apply_async`."""
+"""Rules for hooks, receivers of signals, changes to the request, and overrides of `apply_async`."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
 
-from django_dhara.contrib.celery import _lookup, signals
+from django_dhara.contrib.celery import _lookup, _metadata, signals
 from django_dhara.contrib.celery._audit.module import SENDERS, Finding, Function, Module, is_a, layer_classes, method_of
 from django_dhara.contrib.celery.app import Celery
-from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.app.task import Context, Task
 from django_dhara.contrib.celery.result import AsyncResult
 
 FINAL_HOOKS = ("after_return", "on_failure", "on_success")
 _FINAL_SIGNALS = (signals.task_failure, signals.task_postrun, signals.task_retry, signals.task_success)
+#: A change to one of these attributes of the request reaches its retry.
+_RETRIED_ATTRIBUTES = ("args", "headers", "kwargs", "retries")
 _TASK_ID_RE = re.compile(r"task_id|request\.id")
 _TIMING_HEADERS = ("eta", "expires", "timelimit")
 
@@ -26,9 +28,28 @@ def check_early_result(module: Module, node: ast.Call) -> Iterator[Finding]:
     if not ((is_lookup or method_of(node) in SENDERS) and is_a(module.value(node), AsyncResult)):
         return
     has_id = is_lookup or any(_TASK_ID_RE.search(ast.unparse(each)) for each in module.with_origins([node]))
-    if has_id and any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function)):
+    if has_id and _is_after_run(module, node):
         difference = "This runs before the outcome is stored, so the task's own id still finds a STARTED task."
         yield Finding("W143", difference, "Use the outcome that this function receives, or use link and link_error.")
+
+
+def check_request_change(module: Module, node: ast.Attribute) -> Iterator[Finding]:
+    parent = module.parent(node)
+    changes_item = isinstance(parent, ast.Subscript) and not isinstance(parent.ctx, ast.Load)
+    calls_method = getattr(parent, "attr", "") in ("clear", "pop", "setdefault", "update")
+    is_change = changes_item or calls_method or not isinstance(node.ctx, ast.Load)
+    if not (is_change and node.attr in vars(Context) and is_a(module.value(node.value), Context)):
+        return
+    if node.attr not in (*_RETRIED_ATTRIBUTES, *_metadata.FOLLOWERS):
+        difference = f"A change to `request.{node.attr}` may not reach the retry, the result or the flow."
+        yield Finding("W143", difference, "Pass options to retry(). To stop a chord, raise Ignore.")
+    elif node.attr in _metadata.FOLLOWERS and _is_after_run(module, node):
+        difference = "This cancels those tasks, so they are REVOKED. In Celery, a change at this point comes too late."
+        yield Finding("W143", difference, "Remove the line. A failure stops a chain anyway.")
+
+
+def _is_after_run(module: Module, node: ast.AST) -> bool:
+    return any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function))
 
 
 def _follows_run(module: Module, function: Function) -> bool:
@@ -45,8 +66,8 @@ def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Fi
     if owner is None or owner not in layer_classes(module.value(module.parent(node))):
         return
     if "retries" in (source := ast.unparse(node)) or "on_commit" not in source:
-        difference = f"A retry with the same arguments and options does not pass through this {node.name}()."
-        yield Finding("W142", difference, "If retries need it too, override retry() or on_retry().")
+        difference = f"Entries of beat, and retries with the same arguments and options, skip this {node.name}()."
+        yield Finding("W142", difference, "Override retry() too, and put what an entry needs into the entry.")
 
 
 def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
@@ -97,6 +118,7 @@ def check_late_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding
 
 RULES = (
     (ast.Call, check_early_result),
+    (ast.Attribute, check_request_change),
     (ast.FunctionDef, check_skipped_override),
     (ast.FunctionDef, check_override),
     (ast.Subscript, check_header),
