@@ -141,11 +141,11 @@ def nap_in_database(name, seconds):
 @task
 def seem_fast(hands_back=True):
     """Make this worker prefetch from now on, however slow the machine makes its functions."""
-    from django_dhara.worker import runs
+    from django_dhara.worker import dispatcher
     from django_dhara.worker.claim.prefetch import Prefetch
 
     if not hands_back:
-        runs.STALE_SECONDS = 600
+        dispatcher.STALE_SECONDS *= 2400  # unlike an assignment, this fails if the constant has moved
     Prefetch.record_duration = lambda prefetch, seconds: setattr(prefetch, "_mean_seconds", 0.0001)
     Prefetch.was_idle = property(lambda prefetch: False, lambda prefetch, value: None)
 

@@ -77,6 +77,7 @@ def test_a_task_of_celery_keeps_its_arguments_and_options():
     add(BEAT, task="shop.report", args=args, kwargs='{"context": 1}', **options, **hourly())
     assert "Its exchange option is not imported." in apply()
     ours, facts = Schedule.objects.get(), {"headers": {"tenant": 1}, "lasts": 9}
+    facts["headers"]["periodic_task_name"] = ours.name
     assert _arguments.decode(**ours.payload) == ([UUID(int=7), b"a"], {"context": 1})
     metadata = {"celery": facts, "celery.flow": {"retries_expire": True}}
     assert ours.options == {"queue_name": "slow", "priority": -3, "metadata": metadata}
@@ -87,7 +88,7 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
     apply()
     ours = Task.objects.get()
     assert (ours.run_at, ours.expires_at) == (LATER, LATER + timedelta(seconds=9))
-    assert "celery" not in ours.metadata
+    assert ours.metadata["celery"].keys() == {"headers"}
 
 
 @pytest.mark.parametrize(
@@ -99,6 +100,7 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
         ({"solar_id": 1}, "is a solar schedule"),
         ({"args": "['a']"}, "JSONDecodeError"),
         ({"name": "code"}, "1 not needed  Workers run this beat_schedule entry"),
+        ({"name": "code", "start_time": LATER}, "ignore its row's start time"),
         ({"name": "code", "enabled": False}, "Its row is disabled"),
     ],
 )
@@ -184,3 +186,16 @@ def test_undo_passes_the_last_slot_to_naive_beat_in_utc(naive_beat, app):
     Schedule.objects.update(last_slot=datetime(2021, 1, 1, 8))
     apply("--undo")
     assert column(BEAT, "last_run_at") == [datetime(2021, 1, 1)]
+
+
+@pytest.mark.parametrize("is_one_off", [False, True])
+@pytest.mark.parametrize("change", [f"DELETE FROM {BEAT}", f"UPDATE {BEAT} SET date_changed = clock_timestamp()"])
+def test_a_second_import_names_what_has_changed_since_the_first(is_one_off, change):
+    timing = times("clocked", clocked_time=LATER) if is_one_off else hourly()
+    add(BEAT, task="shop.report", one_off=is_one_off, **timing)
+    apply()
+    assert "after the import" not in apply()
+    sql(change)
+    output = apply()
+    assert "changed or deleted after the import" in output
+    assert f"id {Task.objects.get().id if is_one_off else Schedule.objects.get().name}" in output

@@ -2,7 +2,8 @@
 
 Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. They assume that
 an enqueued task always runs, as it does with a broker. In django_dhara, a task may never run, because the transaction
-can be rolled back or the whole chain can be canceled.
+can be rolled back or the whole chain can be canceled. Also, a schedule enqueues a task without calling the library, so
+such a task takes its lock when it starts.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from django_dhara import signals
 from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _sending, _state
 from django_dhara.contrib.celery._unmapped import warn
 from django_dhara.contrib.celery.result import AsyncResult
-from django_dhara.errors import DharaError
+from django_dhara.errors import Cancel, DharaError
 from django_dhara.states import EXPIRED
 
 if TYPE_CHECKING:
+    from django_dhara.contrib.celery._request import Context
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
@@ -37,6 +39,15 @@ class _OnceLock:
 
     def __init__(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.backend, self.key = task.once_backend, task.get_key(args, kwargs)
+
+    def take(self, task: Any, task_id: str) -> bool:
+        try:
+            self.backend.raise_or_lock(self.key, timeout=task.once.get("timeout", task.default_timeout))
+        except Exception as error:
+            if type(error).__name__ != "AlreadyQueued":
+                raise
+            return False
+        return True
 
     def free(self, task_id: str | None) -> None:
         with suppress(FileNotFoundError):  # raised by the file backend if the lock was already released
@@ -64,6 +75,9 @@ class _SingletonLock:
         self.backend, self.key = task.singleton_backend, task.generate_lock(task.name, args, kwargs)
         expires = task.lock_expiry or task.singleton_config.lock_expiry
         self.redis = None if expires else getattr(self.backend, "redis", None)
+
+    def take(self, task: Any, task_id: str) -> bool:
+        return bool(task.aquire_lock(self.key, task_id))  # the library's spelling
 
     def free(self, task_id: str | None) -> None:
         if task_id is not None and self.backend.get(self.key) == task_id:
@@ -149,6 +163,16 @@ class _LockGuardMixin:
             return True
 
 
+def lock_scheduled_run(task: object, request: Context) -> None:
+    """Take the lock for the first run of a schedule's task, or cancel the task if another call holds the lock."""
+    is_first_run = not (request.retries or request.delivery_info["redelivered"])
+    if isinstance(task, _LockGuardMixin) and is_first_run and request.dhara and request.dhara.slot:
+        lock = task._lock_class(task, request.args, request.kwargs)  # noqa: SLF001 - defined in this module
+        lock.free_if_abandoned()
+        if not lock.take(task, request.id):
+            raise Cancel("Another call of this task holds its lock.")
+
+
 def _free_on_rollback(lock: _Lock, task_id: str) -> None:
     """Free the lock if the current transaction is rolled back.
 
@@ -181,4 +205,6 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
     if isinstance(task, _LockGuardMixin):
         # The placeholder for an earlier step's result stays, so that a step without a lock frees no other call's lock.
         args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, _metadata.get_metadata(task_result))
-        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - defined in this module
+        lock = task._lock_class(task, args, kwargs)  # noqa: SLF001 - defined in this module
+        may_lack_lock = task_result.attempts <= 1 and _lookup.is_from_schedule(task_result.id)
+        lock.free_if_abandoned(None if may_lack_lock else task_result)

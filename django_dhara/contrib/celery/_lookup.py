@@ -148,6 +148,10 @@ def delete(result: TaskResult) -> None:
         tasks.change("delete", [id_], database=database, wait=not connections[database].in_atomic_block)
 
 
+def is_from_schedule(task: str) -> bool:
+    return uses_database() and task_queryset().filter(id=task, metadata__has_key=payload.SLOT_KEY).exists()
+
+
 def was_terminated(task: str) -> bool:
     """Return whether a task was canceled while it was running."""
     was_running = Q(cancel_requested_at__lt=F("finished_at"), attempted_at__isnull=False)

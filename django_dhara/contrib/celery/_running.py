@@ -19,6 +19,7 @@ from django_dhara.contrib.celery import (
     _arguments,
     _graph,
     _links,
+    _locks,
     _lookup,
     _metadata,
     _notes,
@@ -61,6 +62,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
+    _locks.lock_scheduled_run(task, request)
     _publishing.publish_before_run(task, request, context)
 
     original = request.retries, deepcopy(request.headers)
@@ -88,16 +90,24 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
 
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
     request, claim = _metadata.build_request(context.task_result, metadata), _notes.get_run(context).claim
-    request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
+    crashes = _count_crashes(context) if _options.get_option(task, "reject_on_worker_lost") else 0
+    request.update(dhara=context, retries=request.retries + context.failures - crashes, next_tries=[])
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures:
         request.eta = _options.to_iso_time(claim.run_at)
     countdown_snooze_count = int(request.get("pause") is not None and context.checkpoint is not None)
     was_snoozed = claim.snoozed > countdown_snooze_count
-    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or was_snoozed)
+    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or was_snoozed or crashes)
     request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request
+
+
+def _count_crashes(context: RunContext) -> int:
+    """Count the failures in which a child process has died. For Celery, the run after one is not a retry."""
+    errors = [each.exception_class_path for each in context.task_result.errors] if context.failures else []
+    failures = [path for path in errors if not path.endswith(".WorkerLost")][-context.failures :]
+    return sum(path.endswith(".ChildDied") for path in failures)
 
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:

@@ -20,6 +20,7 @@ from django_dhara.contrib.celery import _arguments, _options, _sending, _state, 
 from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries
 from django_dhara.database import sql
 from django_dhara.database.times import to_utc
+from django_dhara.management.importers.move import ORIGIN_KEY
 from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.translation import (
     RowNotMovable,
@@ -39,7 +40,10 @@ _SUPPORTED_OPTIONS = {"queue", "priority", "headers", "expires", "expire_seconds
 def _translate_row(row: Any) -> Translation:
     _fix_naive_times(row)
     _check_is_needed(row)
-    options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _decode_json(row.headers or "{}")}
+    headers = _decode_json(row.headers or "{}") or {}
+    if find_task(row.task).module_path in _state.declared.tasks:
+        headers["periodic_task_name"] = row.name  # as django-celery-beat does
+    options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": headers}
     if row.one_off:
         # A one-off row becomes a task. Drop its relative expiry, which would be counted from the time of the import.
         options["expire_seconds"] = None
@@ -87,9 +91,13 @@ def _check_is_needed(row: Any) -> None:
     if row.task == "celery.backend_cleanup":
         raise RowNotNeeded("Workers prune results automatically.")
     if row.name in running_entries():
-        if row.enabled:
-            raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
-        raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
+        if not row.enabled:
+            raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
+        if row.one_off or row.expires or (row.start_time and row.start_time > timezone.now()):
+            raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} They ignore its row's start time, expiry and one_off.")
+        is_long = row.interval_id and timedelta(**{row.period: row.every}) > timedelta(hours=1)
+        note = " Its interval is aligned to the clock, so its first run may come early." if is_long else ""
+        raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE + note)
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
         raise RowNotNeeded("It has no runs left.")
     if row.solar_id:
@@ -220,6 +228,18 @@ ROWS = Table(
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
                last_run_at = coalesce({_BEAT_TIME_SQL.format("%(last_slot)s::timestamptz")}, last_run_at)""",
+    outdated=f"""
+        SELECT ours.name FROM dhara_schedule AS ours
+        LEFT JOIN django_celery_beat_periodictask AS theirs ON theirs.name = ours.name
+        WHERE backend = %(backend)s AND source <> 'CODE' AND CASE WHEN theirs.id IS NULL
+            THEN options #>> '{{metadata,celery,headers,periodic_task_name}}' = ours.name
+            ELSE NOT enabled AND description ~ {_MARK} AND date_changed > changed_at END
+        UNION ALL
+        SELECT ours.id::text FROM dhara_task AS ours
+        LEFT JOIN django_celery_beat_periodictask AS theirs ON theirs.id::text = metadata #>> '{{{ORIGIN_KEY},id}}'
+        WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND coalesce(date_changed > enqueued_at, true)
+          AND metadata #>> '{{{ORIGIN_KEY},table}}' = 'django_celery_beat_periodictask'
+    """,
     # Rows that mirror `beat_schedule` entries are not imported, but their last run time must still be updated.
     # Otherwise, Celery beat would treat every run that was due since the switch to Dhara as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs

@@ -36,6 +36,7 @@ from django_dhara.tasks.rows import new_task
 #: The metadata key under which an imported task records its original row.
 ORIGIN_KEY = "imported_from"
 NOT_MERGED = "Its function is unique, but imported tasks are not merged, so all of them will run."
+_OUTDATED = "Its row was changed or deleted after the import. Make the same change to this schedule or task in Dhara."
 
 _MARK_MOVED_SQL = """/* dhara:import */
 UPDATE {table.name} AS theirs SET {table.take}
@@ -57,6 +58,8 @@ class Importer:
 
     def table(self, table: Table) -> None:
         database = self.backend.settings.database
+        for [name] in sql.on(database)(table.outdated, {"backend": self.backend.alias}) if table.outdated else ():
+            self.report.add("stays", name, _OUTDATED)
         for rows in table.read(database, lock=self.applies):
             imported_ids = self._import_batch(table, rows)
             if imported_ids and table.take:

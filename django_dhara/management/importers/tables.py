@@ -41,6 +41,9 @@ class Table:
     #: `next_slot` and `slots_left`.
     schedule_id: str = ""
     resume: str = ""
+    #: A query for the names of the imported schedules and the ids of the imported tasks whose rows have since been
+    #: changed or deleted. It can use the parameter `backend`.
+    outdated: str = ""
     #: A statement to run at the end of --undo.
     after_undo: str = ""
     #: A callable that returns additional SQL parameters for `resume` and `after_undo`.

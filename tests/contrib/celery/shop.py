@@ -74,7 +74,7 @@ def note(path, until=None):
 def die_once(self):
     if self.request.dhara.attempt == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    return "again"
+    return "again" if self.request.delivery_info["redelivered"] and not self.request.retries else "not redelivered"
 
 
 early = app.task(die_once, name="early", bind=True)

@@ -136,6 +136,7 @@ def slow(): return 1
     "hooks": """
     AsyncResult(self.request.id), add.delay(self.request.id)
     self.request.chord = None  # W143
+    getattr(self.request, "periodic_task_name", None)  # W143
     self.request.delivery_info["priority"] = 0  # W143
     self.request.delivery_info.update(priority=0)  # W143
     self.request.chain = self.request.headers["a"] = self.request.mine = None

@@ -1,18 +1,18 @@
 """The locks of celery-once and celery-singleton, with stand-ins. `test_libraries_peers` has the real ones."""
 
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
 import pytest
 from django.db import OperationalError, connection, transaction
 from django.db.models.functions import Now
 
-from django_dhara import signals
+from django_dhara import schedules, signals
 from django_dhara.contrib.celery import Task, chain, states, uuid
 from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.contrib.celery.result import EagerResult
 from django_dhara.models import Task as Row
-from django_dhara.testing import run_all, run_one
+from django_dhara.testing import fire_all, run_all, run_one
 
 pytestmark = pytest.mark.usefixtures("commits")
 
@@ -27,9 +27,15 @@ class Locks(dict):
 
     clear_lock = unlock
 
+    def raise_or_lock(self, key, timeout):
+        if key in self:
+            raise type("AlreadyQueued", (Exception,), {})
+        self[key] = "token"
+
 
 class QueueOnce(Task):
     __module__ = "celery_once.tasks"
+    once, default_timeout = MappingProxyType({}), 60
 
     def get_key(self, args, kwargs):
         return str(kwargs.get("key", list(args)))
@@ -55,6 +61,9 @@ class Singleton(Task):
         id_ = uuid()
         holder = self.singleton_backend.setdefault(self.generate_lock(self.name, args, kwargs or {}), id_)
         return super().apply_async(args, kwargs, id_, **options) if holder == id_ else self.AsyncResult(holder)
+
+    def aquire_lock(self, lock, task_id):
+        return self.singleton_backend.setdefault(lock, task_id) == task_id
 
     def on_success(self, retval, task_id, args, kwargs):
         self.singleton_backend.unlock(self.generate_lock(self.name, args, kwargs))
@@ -207,3 +216,26 @@ def test_a_dead_task_frees_a_singleton_lock_but_leaves_a_once_lock_to_the_librar
     single.delay(1), once.delay(2)
     run_all()
     assert locks == {"[2]": "of a later call"}
+
+
+def a_scheduled_task(task):
+    schedules.set("tick", 60, task.native.bind(1))
+    fire_all("tick", until=60)
+    return Row.objects.latest("enqueued_at").id
+
+
+def test_a_scheduled_task_holds_the_lock_while_it_runs(locking, locks, monkeypatch):
+    monkeypatch.setattr(locking, "run", lambda *args: [*locks])
+    task = a_scheduled_task(locking)
+    run_all()
+    assert (Row.objects.get(id=task).result, locks) == (["[1]"], {})
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_scheduled_task_neither_runs_nor_frees_the_lock_of_another_call(locking, locks, is_revoked):
+    locking.apply_async([1], countdown=600)
+    task = a_scheduled_task(locking)
+    if is_revoked:
+        locking.app.control.revoke(str(task))
+    run_all()
+    assert (Row.objects.get(id=task).state, [*locks]) == ("CANCELED", ["[1]"])

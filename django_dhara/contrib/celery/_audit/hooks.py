@@ -48,6 +48,12 @@ def check_request_change(module: Module, node: ast.Attribute) -> Iterator[Findin
         yield Finding("W143", difference, "Remove the line. A failure stops a chain anyway.")
 
 
+def check_row_name(module: Module, node: ast.Attribute | ast.Constant) -> Iterator[Finding]:
+    if (node.attr if isinstance(node, ast.Attribute) else node.value) == "periodic_task_name":
+        difference = "Only the imported rows of django-celery-beat set the header `periodic_task_name`."
+        yield Finding("W143", difference, "For an entry of beat_schedule, add it to the option `headers`.")
+
+
 def _is_after_run(module: Module, node: ast.AST) -> bool:
     return any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function))
 
@@ -119,6 +125,7 @@ def check_late_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding
 RULES = (
     (ast.Call, check_early_result),
     (ast.Attribute, check_request_change),
+    (ast.Attribute | ast.Constant, check_row_name),
     (ast.FunctionDef, check_skipped_override),
     (ast.FunctionDef, check_override),
     (ast.Subscript, check_header),
