@@ -100,7 +100,7 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
         ({"solar_id": 1}, "is a solar schedule"),
         ({"args": "['a']"}, "JSONDecodeError"),
         ({"name": "code"}, "1 not needed  Workers run this beat_schedule entry"),
-        ({"name": "code", "start_time": LATER}, "ignore its row's start time"),
+        ({"name": "code", "start_time": LATER}, "start_time, expires and one_off have no effect"),
         ({"name": "code", "enabled": False}, "Its row is disabled"),
     ],
 )

@@ -14,7 +14,17 @@ from inspect import Parameter, ismethod
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.compat import signature as signature_of
-from django_dhara.contrib.celery import _arguments, _graph, _loading, _lookup, _metadata, _options, _sending, _status
+from django_dhara.contrib.celery import (
+    _arguments,
+    _graph,
+    _loading,
+    _lookup,
+    _metadata,
+    _options,
+    _sending,
+    _state,
+    _status,
+)
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._request import Context, ExceptionInfo
 from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
@@ -71,7 +81,8 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
         request = _metadata.build_request(failed_task, _metadata.get_metadata(failed_task))
         request.args, request.kwargs = _arguments.decode_from_result(failed_task)
         lost = sum(error.exception_class_path == "django_dhara.errors.WorkerLost" for error in failed_task.errors[:-1])
-        request.retries += max(failed_task.attempts - 1 - lost, 0)
+        failures, task = max(failed_task.attempts - 1 - lost, 0), _state.declared.tasks.get(request.task or "")
+        request.retries += failures - _status.count_crashes(task, failed_task.errors[:-1], failures)
     call = signature(errback)
     if _takes_exception(call):
         error, traceback = _build_failure(dead_task, header_failed=header_failed)

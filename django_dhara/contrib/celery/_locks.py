@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django import db
 
 from django_dhara import signals
-from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _sending, _state
+from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _notes, _sending, _state
 from django_dhara.contrib.celery._unmapped import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import Cancel, DharaError
@@ -77,7 +77,9 @@ class _SingletonLock:
         self.redis = None if expires else getattr(self.backend, "redis", None)
 
     def take(self, task: Any, task_id: str) -> bool:
-        return bool(task.aquire_lock(self.key, task_id))  # the library's spelling
+        return bool(
+            task.aquire_lock(self.key, task_id) or self.backend.get(self.key) == task_id
+        )  # the library's spelling
 
     def free(self, task_id: str | None) -> None:
         if task_id is not None and self.backend.get(self.key) == task_id:
@@ -165,12 +167,14 @@ class _LockGuardMixin:
 
 def lock_scheduled_run(task: object, request: Context) -> None:
     """Take the lock for the first run of a schedule's task, or cancel the task if another call holds the lock."""
-    is_first_run = not (request.retries or request.delivery_info["redelivered"])
-    if isinstance(task, _LockGuardMixin) and is_first_run and request.dhara and request.dhara.slot:
+    if not (isinstance(task, _LockGuardMixin) and (context := request.dhara) and context.slot):
+        return
+    if not request.retries and context.checkpoint in (None, _notes.PAUSED):
         lock = task._lock_class(task, request.args, request.kwargs)  # noqa: SLF001 - defined in this module
         lock.free_if_abandoned()
         if not lock.take(task, request.id):
             raise Cancel("Another call of this task holds its lock.")
+        context.save_checkpoint(_notes.LOCKED)
 
 
 def _free_on_rollback(lock: _Lock, task_id: str) -> None:
@@ -206,5 +210,4 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
         # The placeholder for an earlier step's result stays, so that a step without a lock frees no other call's lock.
         args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, _metadata.get_metadata(task_result))
         lock = task._lock_class(task, args, kwargs)  # noqa: SLF001 - defined in this module
-        may_lack_lock = task_result.attempts <= 1 and _lookup.is_from_schedule(task_result.id)
-        lock.free_if_abandoned(None if may_lack_lock else task_result)
+        lock.free_if_abandoned(None if _lookup.is_slot_without_lock(task_result.id) else task_result)

@@ -148,8 +148,10 @@ def delete(result: TaskResult) -> None:
         tasks.change("delete", [id_], database=database, wait=not connections[database].in_atomic_block)
 
 
-def is_from_schedule(task: str) -> bool:
-    return uses_database() and task_queryset().filter(id=task, metadata__has_key=payload.SLOT_KEY).exists()
+def is_slot_without_lock(task: str) -> bool:
+    """Return whether a schedule has enqueued this task, and it has not taken its lock; see `_locks`."""
+    has_no_lock = Q(checkpoint__isnull=True) | Q(checkpoint=_notes.PAUSED)
+    return uses_database() and task_queryset().filter(has_no_lock, id=task, metadata__has_key=payload.SLOT_KEY).exists()
 
 
 def was_terminated(task: str) -> bool:

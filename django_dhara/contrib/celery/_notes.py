@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 _KEY = "celery"
 
+#: The checkpoints with which a task notes that it has waited for its countdown, and that it has taken its lock.
+PAUSED, LOCKED = "paused", "locked"
+
 
 def get_run(context: Context) -> Run:
     return context._run  # noqa: SLF001 - Celery's request needs fields that the public context does not expose

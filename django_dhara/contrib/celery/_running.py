@@ -41,7 +41,7 @@ from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload, typed
-from django_dhara.errors import Cancel, PayloadError, Snooze, TaskTimeout
+from django_dhara.errors import Cancel, ChildDied, PayloadError, Snooze, TaskTimeout
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
@@ -62,7 +62,6 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
-    _locks.lock_scheduled_run(task, request)
     _publishing.publish_before_run(task, request, context)
 
     original = request.retries, deepcopy(request.headers)
@@ -90,10 +89,10 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
 
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
     request, claim = _metadata.build_request(context.task_result, metadata), _notes.get_run(context).claim
-    crashes = _count_crashes(context) if _options.get_option(task, "reject_on_worker_lost") else 0
+    crashes = _status.count_crashes(task, context.task_result.errors, context.failures)
     request.update(dhara=context, retries=request.retries + context.failures - crashes, next_tries=[])
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
-    if context.failures:
+    if context.failures > crashes:
         request.eta = _options.to_iso_time(claim.run_at)
     countdown_snooze_count = int(request.get("pause") is not None and context.checkpoint is not None)
     was_snoozed = claim.snoozed > countdown_snooze_count
@@ -101,13 +100,6 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
     request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request
-
-
-def _count_crashes(context: RunContext) -> int:
-    """Count the failures in which a child process has died. For Celery, the run after one is not a retry."""
-    errors = [each.exception_class_path for each in context.task_result.errors] if context.failures else []
-    failures = [path for path in errors if not path.endswith(".WorkerLost")][-context.failures :]
-    return sum(path.endswith(".ChildDied") for path in failures)
 
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
@@ -118,7 +110,7 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
     """
     attributes, result = _metadata.get_section(metadata, _metadata.REQUEST), context.task_result
     if "pause" in attributes and context.checkpoint is None:
-        context.save_checkpoint("paused")
+        context.save_checkpoint(_notes.PAUSED)
         raise Snooze(attributes["pause"])
     is_retry = context.failures and _metadata.get_section(metadata, _metadata.FLOW).get("retries_expire")
     due_at, started_at = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
@@ -202,6 +194,7 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     is_unchanged = _values.comparable((list(call.args), call.kwargs)) == _values.comparable(arguments)
     is_unchanged &= call.options.keys().isdisjoint(_sending.OPTIONS)
     cause = last_retry.exc if isinstance(last_retry.exc, Exception) else last_retry
+    is_unchanged &= not isinstance(cause, ChildDied)  # in this row, it would count as a crash and not as a retry
     if len(calls) == 1 and is_unchanged and seconds <= MAX_DELAY and not context.is_last_attempt:
         raise _retries.set_retry_delay(cause, seconds)
     delivery = request.delivery_info
@@ -368,6 +361,7 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 
 def _call_function(task: Task, request: Context) -> Any:
     """Call the task. Treat a `Retry` that it has built itself like a call of `retry()`, so that it cannot loop."""
+    _locks.lock_scheduled_run(task, request)  # after task_prerun, which may set a tenant that is part of the key
     try:
         task.before_start(request.id, request.args, request.kwargs)
         return task(*request.args, **request.kwargs)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.access.redaction import is_redacting
-from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _order, _state, _values, states
+from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _options, _order, _state, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.encoding import payload
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
 from django_dhara.states import State
 
 if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
 #: The `reason` stored on a task that was canceled because its function raised `Ignore`.
@@ -168,3 +170,13 @@ def _find_imported_object(path: str) -> Any:
     for count, name in enumerate(parts, 1):
         obj = sys.modules.get(".".join(parts[:count])) or getattr(obj, name, None)
     return obj
+
+
+def count_crashes(task: Task | None, errors: Sequence[Any], failures: int) -> int:
+    """Count the failures in which a child process has died. With `reject_on_worker_lost`, they are not retries."""
+    if not (failures and task and _options.get_option(task, "reject_on_worker_lost")):
+        return 0
+    classes = [each.exception_class_path for each in errors]
+    return [each for each in classes if each != "django_dhara.errors.WorkerLost"][-failures:].count(
+        "django_dhara.errors.ChildDied"
+    )

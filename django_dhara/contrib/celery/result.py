@@ -337,7 +337,7 @@ class EagerResult(AsyncResult):
         return True
 
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
-        """Only change the state, as Celery does. The task has already ended."""
+        """Only make this result REVOKED, as Celery does. The task has already ended."""
         self._eager_status = Status(states.REVOKED, TaskRevokedError("revoked"))
 
     def forget(self) -> None:

@@ -94,7 +94,7 @@ def _check_is_needed(row: Any) -> None:
         if not row.enabled:
             raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} Its row is disabled, so remove it from beat_schedule.")
         if row.one_off or row.expires or (row.start_time and row.start_time > timezone.now()):
-            raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} They ignore its row's start time, expiry and one_off.")
+            raise RowNotMovable(f"{_RUNS_FROM_CODE_MESSAGE} The row's start_time, expires and one_off have no effect.")
         is_long = row.interval_id and timedelta(**{row.period: row.every}) > timedelta(hours=1)
         note = " Its interval is aligned to the clock, so its first run may come early." if is_long else ""
         raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE + note)

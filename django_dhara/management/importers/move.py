@@ -36,7 +36,10 @@ from django_dhara.tasks.rows import new_task
 #: The metadata key under which an imported task records its original row.
 ORIGIN_KEY = "imported_from"
 NOT_MERGED = "Its function is unique, but imported tasks are not merged, so all of them will run."
-_OUTDATED = "Its row was changed or deleted after the import. Make the same change to this schedule or task in Dhara."
+_OUTDATED = (
+    "The old row was changed or deleted after the import. Make the same change in Dhara. If the row of a task was "
+    "enabled again, it is imported as a new task, so cancel this one."
+)
 
 _MARK_MOVED_SQL = """/* dhara:import */
 UPDATE {table.name} AS theirs SET {table.take}

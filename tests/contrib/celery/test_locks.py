@@ -1,13 +1,15 @@
 """The locks of celery-once and celery-singleton, with stand-ins. `test_libraries_peers` has the real ones."""
 
 from types import MappingProxyType, SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
 from django.db.models.functions import Now
 
-from django_dhara import schedules, signals
+from django_dhara import Snooze, schedules, signals
 from django_dhara.contrib.celery import Task, chain, states, uuid
+from django_dhara.contrib.celery import signals as celery_signals
 from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.contrib.celery.result import EagerResult
@@ -239,3 +241,25 @@ def test_a_scheduled_task_neither_runs_nor_frees_the_lock_of_another_call(lockin
         locking.app.control.revoke(str(task))
     run_all()
     assert (Row.objects.get(id=task).state, [*locks]) == ("CANCELED", ["[1]"])
+
+
+def test_a_scheduled_task_that_was_lost_before_its_start_still_needs_the_lock(locking, locks):
+    locking.apply_async([1], countdown=600)
+    Row.objects.filter(id=(task := a_scheduled_task(locking))).update(interrupted=1)
+    run_all()
+    assert (Row.objects.get(id=task).state, [*locks]) == ("CANCELED", ["[1]"])
+
+
+def test_a_scheduled_task_is_not_stopped_by_its_own_lock(locking, monkeypatch):
+    monkeypatch.setattr(locking, "run", mock.Mock(side_effect=[Snooze(0), "done"]))
+    task = a_scheduled_task(locking)
+    run_all(include_scheduled=True)
+    assert Row.objects.get(id=task).result == "done"
+
+
+def test_a_scheduled_task_takes_its_lock_after_task_prerun(once, locks, monkeypatch):
+    tenants = ["public"]
+    celery_signals.task_prerun.connect(lambda **named: tenants.append("acme"))
+    monkeypatch.setattr(once, "get_key", lambda args, kwargs: tenants[-1])
+    a_scheduled_task(once)
+    assert (len(run_all()), locks) == (1, {})

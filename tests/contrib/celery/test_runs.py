@@ -17,7 +17,7 @@ from django_dhara import Limit, Rate, revive
 from django_dhara.contrib.celery import Task, _lookup, _notes, exceptions, group, signals
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.database import sql
-from django_dhara.errors import NotCommitted
+from django_dhara.errors import ChildDied, NotCommitted
 from django_dhara.models import Attempt, Link
 from django_dhara.models import Task as Row
 from django_dhara.operate.transitions import revive_all
@@ -645,3 +645,18 @@ def test_the_countdown_of_a_retry_includes_the_cleanup_after_it(app, kwargs):
 def test_a_date_as_eta_means_midnight_in_utc(echo):
     echo.apply_async(eta=datetime(2100, 1, 2, tzinfo=UTC).date())
     assert Row.objects.get().run_at == datetime(2100, 1, 2, tzinfo=UTC)
+
+
+def test_a_retry_for_the_crash_of_another_task_counts_as_a_retry(app):
+    options = {"acks_late": True, "reject_on_worker_lost": True, "max_retries": 2, "default_retry_delay": 0}
+    seen = []
+
+    @app.task(bind=True, autoretry_for=[ChildDied], **options)
+    def pass_on(self):
+        seen.append(self.request.retries)
+        if len(seen) < 3:
+            raise ChildDied("of a subtask")
+
+    pass_on.delay()
+    run_all(include_scheduled=True)
+    assert seen == [0, 1, 2]

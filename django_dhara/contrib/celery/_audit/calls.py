@@ -373,8 +373,10 @@ def _keeps_only_start(node: ast.AST) -> bool:
             return True
         case ast.Subscript(ast.Call(ast.Attribute(_, "split" | "partition"), [ast.Constant("-"), *_]), ast.Constant(0)):
             return True
-    return isinstance(node, ast.FormattedValue) and bool(
-        re.search(r"\.\d", ast.unparse(node.format_spec or node.value))
+    return (
+        isinstance(node, ast.FormattedValue)
+        and bool(node.format_spec)
+        and bool(re.search(r"\.\d", ast.unparse(node.format_spec or node.value)))
     )
 
 
