@@ -248,7 +248,8 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
     names, source = [definition.name for definition in definitions], definitions[0].source
     for name, other_source in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
         raise ScheduleError(
-            f"a schedule named {name!r} already exists (source: {other_source.lower()}): use another name."
+            f"a schedule named {name!r} already exists (source: {other_source.lower()}): use another name, or delete "
+            "that schedule first."
         )
     if source == "PROGRAM":
         owners.record_owner(execute, backend, names, by_api=by_api)

@@ -105,6 +105,7 @@ def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recur
     metadata = _build_entry_metadata(task, options, _arguments.build_order_note(task, args, kwargs))
     task_options = _options.without_none(_options.call_options(task, route, options) | {"metadata": metadata})
     recurrence = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
+    recurrence = replace(recurrence, overlaps=not _sending.has_lock(task))  # in Celery, a waiting task holds its lock
     # Validate the entry now, so that an error disables only this entry. Its task and all other schedules keep working.
     call = Call(task.native.using(**task_options), tuple(args), kwargs)
     build_definition(f"{task.name} {name}", "CODE", recurrence, call)

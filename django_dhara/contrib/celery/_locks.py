@@ -2,8 +2,8 @@
 
 Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. They assume that
 an enqueued task always runs, as it does with a broker. In django_dhara, a task may never run, because the transaction
-can be rolled back or the whole chain can be canceled. Also, a schedule enqueues a task without calling the library, so
-such a task takes its lock when it starts.
+can be rolled back or the whole chain can be canceled. The task of a schedule, and a task that waits for others, take
+their locks when they start.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from django import db
 
 from django_dhara import signals
 from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _notes, _sending, _state
-from django_dhara.contrib.celery._unmapped import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import Cancel, DharaError
 from django_dhara.states import EXPIRED
@@ -39,6 +39,7 @@ class _OnceLock:
 
     def __init__(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.backend, self.key = task.once_backend, task.get_key(args, kwargs)
+        self.spans_run = not task.once.get("unlock_before_run")
 
     def take(self, task: Any, task_id: str) -> bool:
         try:
@@ -54,9 +55,14 @@ class _OnceLock:
             self.backend.clear_lock(self.key)
 
     def free_if_abandoned(self, finished_task: TaskResult | None = None) -> None:
-        # Release the lock only if the task never started or has expired. Otherwise the library may already have
-        # released it, and a later call may hold it by now.
-        if finished_task is not None and (finished_task.started_at is None or finished_task.reason == EXPIRED):
+        # Release the lock only if the task never started, has expired, or was cut off by a stopping worker. Otherwise
+        # the library may already have released it, and a later call may hold it by now.
+        if finished_task is None:
+            return
+        is_interrupted = any(
+            each.exception_class_path.endswith(".TaskInterrupted") for each in finished_task.errors[-1:]
+        )
+        if finished_task.started_at is None or finished_task.reason == EXPIRED or (is_interrupted and self.spans_run):
             self.free(finished_task.id)
 
     def expire_unless_confirmed(self) -> None:
@@ -140,11 +146,8 @@ class _LockGuardMixin:
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        if position.inputs and self._key_depends_on_inputs(args or (), kwargs or {}):
-            warn(
-                f"{self.name} runs without its lock, because the lock key depends on the result of an earlier task. "
-                "Use .si(), or replace the lock with dhara={'limits': Limit(1, per=...)}."
-            )
+        if position.after:  # in Celery, it takes its lock only when the earlier tasks have ended
+            options["dhara_place"] = replace(position, needs_lock=True)
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         lock = self._lock_class(self, args or (), kwargs or {})
         lock.free_if_abandoned()
@@ -157,19 +160,13 @@ class _LockGuardMixin:
             _free_on_rollback(lock, result.id)
         return result
 
-    def _key_depends_on_inputs(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        try:
-            return self._lock_class(self, args, kwargs).key != self._lock_class(self, ["input", *args], kwargs).key
-        except (TypeError, KeyError):
-            # The lock key depends on an argument that is not available until the previous step has run.
-            return True
 
-
-def lock_scheduled_run(task: object, request: Context) -> None:
-    """Take the lock for the first run of a schedule's task, or cancel the task if another call holds the lock."""
-    if not (isinstance(task, _LockGuardMixin) and (context := request.dhara) and context.slot):
+def lock_at_start(task: object, request: Context) -> None:
+    """Take the lock if the enqueue has not taken it, or cancel the task if another call holds the lock."""
+    if not (isinstance(task, _LockGuardMixin) and (context := request.dhara)):
         return
-    if not request.retries and context.checkpoint in (None, _notes.PAUSED):
+    needs_lock = context.slot or _metadata.get_section(context.metadata, _metadata.FLOW).get("needs_lock")
+    if needs_lock and not request.retries and context.checkpoint in (None, _notes.PAUSED):
         lock = task._lock_class(task, request.args, request.kwargs)  # noqa: SLF001 - defined in this module
         lock.free_if_abandoned()
         if not lock.take(task, request.id):
@@ -210,4 +207,4 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
         # The placeholder for an earlier step's result stays, so that a step without a lock frees no other call's lock.
         args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, _metadata.get_metadata(task_result))
         lock = task._lock_class(task, args, kwargs)  # noqa: SLF001 - defined in this module
-        lock.free_if_abandoned(None if _lookup.is_slot_without_lock(task_result.id) else task_result)
+        lock.free_if_abandoned(None if _lookup.is_waiting_for_lock(task_result.id) else task_result)

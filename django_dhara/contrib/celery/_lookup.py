@@ -148,10 +148,11 @@ def delete(result: TaskResult) -> None:
         tasks.change("delete", [id_], database=database, wait=not connections[database].in_atomic_block)
 
 
-def is_slot_without_lock(task: str) -> bool:
-    """Return whether a schedule has enqueued this task, and it has not taken its lock; see `_locks`."""
+def is_waiting_for_lock(task: str) -> bool:
+    """Return whether this task takes its lock when it starts, and has not taken it yet; see `_locks`."""
+    needs_lock = Q(metadata__has_key=payload.SLOT_KEY) | Q(metadata__contains={"celery.flow": {"needs_lock": True}})
     has_no_lock = Q(checkpoint__isnull=True) | Q(checkpoint=_notes.PAUSED)
-    return uses_database() and task_queryset().filter(has_no_lock, id=task, metadata__has_key=payload.SLOT_KEY).exists()
+    return uses_database() and task_queryset().filter(needs_lock, has_no_lock, id=task).exists()
 
 
 def was_terminated(task: str) -> bool:

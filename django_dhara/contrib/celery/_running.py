@@ -361,7 +361,7 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 
 def _call_function(task: Task, request: Context) -> Any:
     """Call the task. Treat a `Retry` that it has built itself like a call of `retry()`, so that it cannot loop."""
-    _locks.lock_scheduled_run(task, request)  # after task_prerun, which may set a tenant that is part of the key
+    _locks.lock_at_start(task, request)  # after task_prerun, which may set a tenant that is part of the key
     try:
         task.before_start(request.id, request.args, request.kwargs)
         return task(*request.args, **request.kwargs)

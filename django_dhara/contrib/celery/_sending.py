@@ -86,6 +86,8 @@ class FlowPosition:
     #: If this call is the body of a chord, the tasks in the chord's header. If any of them fails, the body's errbacks
     #: are called.
     header: tuple[After, ...] = ()
+    #: Whether the task has to take the lock of its class when it starts; see `_locks`.
+    needs_lock: bool = False
 
     @property
     def is_required(self) -> bool:
@@ -226,6 +228,11 @@ def _is_published_by_worker(task: Task, position: FlowPosition) -> bool:
     return bool(position.after) and not task.is_foreign
 
 
+def has_lock(task: object) -> bool:
+    """Return whether the task's class comes from celery-once or celery-singleton."""
+    return hasattr(type(task), "_lock_class")
+
+
 def ignores_result(task: Task, options: Mapping[str, Any]) -> bool:
     return bool(options.get("ignore_result", task.ignore_result or task.app.conf.task_ignore_result))
 
@@ -250,7 +257,7 @@ def describe_unused_route_options(task: Task, route: Mapping[str, Any]) -> list[
 
 def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:
     """Warn about options that work differently than in Celery. Like Celery, don't reject unknown options."""
-    for name in sorted(options.keys() - KNOWN_OPTIONS):
+    for name in sorted(options.keys() - KNOWN_OPTIONS - {"once" if has_lock(task) else None}):
         remedy = REMEDIES.get(name, f"The supported options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} in a call to {task.name} has no effect. {remedy}")
     if position.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
@@ -300,10 +307,12 @@ def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], pos
     return Call(native, (*position.inputs, *stored_args), stored_kwargs)
 
 
-def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lifetime: Any, countdown: float = 0) -> Any:
+def beat_metadata(
+    options: Mapping[str, Any], order: list[Any], *, lifetime: Any, countdown: float = 0, needs_lock: bool = False
+) -> Any:
     """Build the metadata for the tasks of a beat entry. They expire `lifetime` seconds after their scheduled time."""
     attributes = _request_attributes(options) | {"lasts": lifetime, "pause": countdown}
-    return _metadata.build_metadata(attributes, {"retries_expire": bool(lifetime)}, order)
+    return _metadata.build_metadata(attributes, {"retries_expire": bool(lifetime), "needs_lock": needs_lock}, order)
 
 
 def _call_attributes(options: Mapping[str, Any], position: FlowPosition, timing: Mapping[str, Any]) -> dict[str, Any]:
@@ -321,7 +330,8 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
-    flow = {"role": position.role, "retry_of": position.retry_of, **position.followers}
+    flow: dict[str, Any] = {"role": position.role, "retry_of": position.retry_of, "needs_lock": position.needs_lock}
+    flow |= position.followers
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = (
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()

@@ -55,10 +55,9 @@ def _translate_row(row: Any) -> Translation:
         raise RowNotNeeded("It expires before its next run.")
     if row.one_off:
         return _as_one_off_task(row, translation, first_slot)
-    return replace(
-        translation,
-        repeat=ScheduleSpec(row.name, replace(recurrence, end=row.expires), first_slot, is_paused=not row.enabled),
-    )
+    has_lock = _sending.has_lock(_state.declared.tasks.get(translation.task.module_path))
+    recurrence = replace(recurrence, end=row.expires, overlaps=not has_lock)
+    return replace(translation, repeat=ScheduleSpec(row.name, recurrence, first_slot, is_paused=not row.enabled))
 
 
 def _is_tz_aware() -> bool:
@@ -133,7 +132,8 @@ def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str,
     route = _options.find_route(task, (args, kwargs, options))
     options = _options.route_options(route) | options
     expires = options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded_arguments), lifetime=expires)
+    order = _arguments.build_order_note(task, *encoded_arguments)
+    metadata = _sending.beat_metadata(options, order, lifetime=expires, needs_lock=_sending.has_lock(task))
     configured_task = translation.task.using(**_options.call_options(task, route, options), metadata=metadata)
     return Translation(configured_task, *encoded_arguments, translation.notes)
 

@@ -526,7 +526,6 @@ class Notifying(Task):
 }
 #: The refusals that the check cannot foresee, with the words in which the manual says so.
 IN_THE_MANUAL = {
-    "_locks.apply_async": "whose key depends on the result of an earlier task",
     "_running._send_retry": "an override drops a retry",
 }
 

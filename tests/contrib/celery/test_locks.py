@@ -8,13 +8,14 @@ from django.db import OperationalError, connection, transaction
 from django.db.models.functions import Now
 
 from django_dhara import Snooze, schedules, signals
-from django_dhara.contrib.celery import Task, chain, states, uuid
+from django_dhara.contrib.celery import Task, _loading, _state, chain, states, uuid
 from django_dhara.contrib.celery import signals as celery_signals
 from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.contrib.celery.result import EagerResult
+from django_dhara.errors import TaskInterrupted
 from django_dhara.models import Task as Row
-from django_dhara.testing import fire_all, run_all, run_one
+from django_dhara.testing import fire_all, run_all
 
 pytestmark = pytest.mark.usefixtures("commits")
 
@@ -156,13 +157,12 @@ def test_an_enqueue_that_fails_frees_the_lock_of_celery_once(once, locks):
     assert not locks
 
 
-def test_the_steps_of_a_canceled_chain_free_their_locks(locking, locks, app):
+def test_the_steps_of_a_canceled_chain_leave_no_locks(locking, locks, app):
     @app.task(name="stop")
     def stop():
         raise Ignore
 
     chain(stop.si(), locking.si(1)).delay()
-    assert list(locks) == ["[1]"]
     run_all()
     assert not locks
 
@@ -173,22 +173,43 @@ def test_a_call_that_has_expired_frees_its_lock(locking, locks):
     assert (result.state, locks) == ("REVOKED", {})
 
 
-def test_a_step_whose_key_depends_on_an_earlier_result_takes_no_lock(locking, locks, echo):
-    with pytest.warns(UserWarning, match="runs without its lock"):
-        results = [chain(echo.si(number), locking.s()).delay() for number in (1, 2)]
-    chain(echo.si(3), locking.s(key="known")).delay()
-    assert list(locks) == ["known"]
+def test_a_later_step_takes_its_lock_when_it_starts(locking, locks, echo, monkeypatch):
+    monkeypatch.setattr(locking, "run", lambda *args: [*locks])
+    results = [chain(echo.si(number), locking.s(), locking.si(1)).delay() for number in (1, 2)]
+    assert not locks
     run_all()
-    assert [each.get() for each in results] == [[1], [2]]
+    assert [(each.parent.get(), each.get()) for each in results] == [(["[1]"], ["[1]"]), (["[2]"], ["[1]"])]
+    assert not locks
 
 
-def test_a_canceled_step_without_a_lock_leaves_the_lock_of_an_equal_call(locking, locks, echo):
+def test_chains_that_share_a_locked_step_keep_their_own_order(locking, echo):
+    first, second = (chain(echo.si().set(countdown=each), locking.si(1), echo.si()).delay() for each in (0, 600))
+    run_all()
+    assert (first.state, second.state) == ("SUCCESS", "PENDING")
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_later_step_neither_runs_nor_frees_the_lock_of_another_call(locking, locks, echo, is_revoked):
     locking.apply_async([7], countdown=500)
-    with pytest.warns(UserWarning, match="runs without its lock"):
-        step = chain(echo.si(7), locking.s()).delay()
-    run_one()
-    step.revoke()
+    step = chain(echo.si(7), locking.si(7)).delay()
+    if is_revoked:
+        step.revoke()
+    run_all()
     assert (step.state, list(locks)) == ("REVOKED", ["[7]"])
+
+
+def test_an_entry_of_beat_skips_its_slots_while_a_task_with_a_lock_waits(app, locking, echo):
+    app.conf.beat_schedule = {task.name: {"task": task.name, "schedule": 60} for task in (locking, echo)}
+    assert _loading.load() == []
+    assert [_state.declared.schedules[task.name][0].overlaps for task in (locking, echo)] == [False, True]
+
+
+def test_a_task_that_a_stopping_worker_has_cut_off_frees_its_lock(once, locks, monkeypatch):
+    monkeypatch.setattr(once, "run", mock.Mock(side_effect=TaskInterrupted))
+    monkeypatch.setattr(once, "after_return", mock.Mock())
+    result = once.delay(1)
+    run_all()
+    assert (result.state, locks) == ("FAILURE", {})
 
 
 def test_a_singleton_lock_without_expiry_gets_a_temporary_one_until_the_commit(single, locks):
