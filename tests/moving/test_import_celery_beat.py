@@ -199,3 +199,11 @@ def test_a_second_import_names_what_has_changed_since_the_first(is_one_off, chan
     output = apply()
     assert "changed or deleted after the import" in output
     assert f"id {Task.objects.get().id if is_one_off else Schedule.objects.get().name}" in output
+
+
+def test_a_row_whose_task_has_a_lock_does_not_overlap(app):
+    app.task(name="shop.locked", _lock_class=object)(lambda: None)
+    add(BEAT, task="shop.locked", **hourly())
+    apply()
+    ours = Schedule.objects.get()
+    assert (ours.may_overlap, ours.options["metadata"]["celery.flow"]) == (False, {"needs_lock": True})

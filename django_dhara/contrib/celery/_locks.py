@@ -1,4 +1,4 @@
-"""Releases celery-once and celery-singleton locks that are held for tasks that will never run.
+"""Takes and releases the locks of celery-once and celery-singleton where the libraries cannot do so themselves.
 
 Both libraries acquire an external lock before enqueuing a task, and release it after the task has run. They assume that
 an enqueued task always runs, as it does with a broker. In django_dhara, a task may never run, because the transaction
@@ -83,9 +83,8 @@ class _SingletonLock:
         self.redis = None if expires else getattr(self.backend, "redis", None)
 
     def take(self, task: Any, task_id: str) -> bool:
-        return bool(
-            task.aquire_lock(self.key, task_id) or self.backend.get(self.key) == task_id
-        )  # the library's spelling
+        is_taken = task.aquire_lock(self.key, task_id)  # the library's spelling
+        return bool(is_taken or self.backend.get(self.key) == task_id)
 
     def free(self, task_id: str | None) -> None:
         if task_id is not None and self.backend.get(self.key) == task_id:
@@ -146,7 +145,7 @@ class _LockGuardMixin:
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        if position.after:  # in Celery, it takes its lock only when the earlier tasks have ended
+        if position.after:  # in Celery, a step is sent only when the earlier tasks have ended
             options["dhara_place"] = replace(position, needs_lock=True)
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         lock = self._lock_class(self, args or (), kwargs or {})
@@ -165,11 +164,16 @@ def lock_at_start(task: object, request: Context) -> None:
     """Take the lock if the enqueue has not taken it, or cancel the task if another call holds the lock."""
     if not (isinstance(task, _LockGuardMixin) and (context := request.dhara)):
         return
-    needs_lock = context.slot or _metadata.get_section(context.metadata, _metadata.FLOW).get("needs_lock")
-    if needs_lock and not request.retries and context.checkpoint in (None, _notes.PAUSED):
+    if (
+        (context.slot or _needs_lock(context.metadata))
+        and not request.retries
+        and context.checkpoint in (None, _notes.PAUSED)
+    ):
         lock = task._lock_class(task, request.args, request.kwargs)  # noqa: SLF001 - defined in this module
         lock.free_if_abandoned()
-        if not lock.take(task, request.id):
+        # An atomic run rolls back its checkpoint, so after such a run, the lock may be the task's own.
+        may_be_own = _notes.get_run(context).is_atomic and request.delivery_info["redelivered"]
+        if not (lock.take(task, request.id) or may_be_own):
             raise Cancel("Another call of this task holds its lock.")
         context.save_checkpoint(_notes.LOCKED)
 
@@ -204,7 +208,16 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
     """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):
-        # The placeholder for an earlier step's result stays, so that a step without a lock frees no other call's lock.
-        args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, _metadata.get_metadata(task_result))
-        lock = task._lock_class(task, args, kwargs)  # noqa: SLF001 - defined in this module
-        lock.free_if_abandoned(None if _lookup.is_waiting_for_lock(task_result.id) else task_result)
+        metadata = _metadata.get_metadata(task_result)
+        needs_lock = _needs_lock(metadata)
+        if (needs_lock and task_result.started_at is None) or _lookup.is_waiting_for_lock(task_result.id):
+            return
+        if needs_lock:
+            args, kwargs = _arguments.decode_from_result(task_result)
+        else:  # a step from an earlier release has no lock if its key needs a result, so the placeholder has to stay
+            args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, metadata)
+        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - defined in this module
+
+
+def _needs_lock(metadata: Mapping[str, Any]) -> bool:
+    return bool(_metadata.get_section(metadata, _metadata.FLOW).get("needs_lock"))

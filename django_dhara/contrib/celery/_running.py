@@ -323,6 +323,8 @@ def _run_with_signals(
     state = value = None
     try:
         signals.task_prerun.send(task, **signal_kwargs)
+        # The key may contain a tenant that task_prerun has set. An error must not reach the hooks, which free the lock.
+        _locks.lock_at_start(task, request)
         state, value = _call(task, request, propagates)
         if _is_abandoned(request):  # a thread has outlived its time limit, and the task has failed already
             state, value = states.FAILURE, TaskTimeout("the function has ended after the worker had given up on it")
@@ -361,7 +363,6 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 
 def _call_function(task: Task, request: Context) -> Any:
     """Call the task. Treat a `Retry` that it has built itself like a call of `retry()`, so that it cannot loop."""
-    _locks.lock_at_start(task, request)  # after task_prerun, which may set a tenant that is part of the key
     try:
         task.before_start(request.id, request.args, request.kwargs)
         return task(*request.args, **request.kwargs)

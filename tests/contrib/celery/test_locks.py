@@ -157,13 +157,35 @@ def test_an_enqueue_that_fails_frees_the_lock_of_celery_once(once, locks):
     assert not locks
 
 
-def test_the_steps_of_a_canceled_chain_leave_no_locks(locking, locks, app):
-    @app.task(name="stop")
-    def stop():
-        raise Ignore
-
-    chain(stop.si(), locking.si(1)).delay()
+def test_the_steps_of_a_canceled_chain_free_no_lock(locking, locks, app, either_backend):
+    locking.apply_async([1], countdown=500)
+    chain(app.task(name="stop")(lambda: mock.Mock(side_effect=Ignore)()).si(), locking.si(1)).delay()
     run_all()
+    assert list(locks) == ["[1]"]
+
+
+def test_an_error_while_the_lock_is_taken_does_not_free_it(once, locks, echo, monkeypatch):
+    once.apply_async([1], countdown=500)
+    monkeypatch.setattr(Locks, "raise_or_lock", mock.Mock(side_effect=ConnectionError))
+    step = chain(echo.si(), once.si(1)).delay()
+    run_all()
+    assert (step.state, list(locks)) == ("FAILURE", ["[1]"])
+
+
+def test_an_atomic_step_is_not_stopped_by_its_own_lock(app, locks, echo):
+    function = mock.Mock(side_effect=[Snooze(0), "done"])
+    options = {"base": QueueOnce, "once_backend": locks, "dhara": {"atomic": True}}
+    step = chain(echo.si(), app.task(name="atomic", **options)(lambda number: function()).si(1)).delay()
+    run_all(include_scheduled=True)
+    assert (step.get(), locks) == ("done", {})
+
+
+def test_a_revoked_retry_frees_the_lock_whose_key_is_an_earlier_result(app, locks, echo):
+    task = app.task(name="later", base=Singleton, singleton_backend=locks, bind=True)(lambda self, key: self.retry())
+    step = chain(echo.si(7), task.s()).delay()
+    run_all()
+    assert list(locks) == ["[7]"]
+    step.revoke()
     assert not locks
 
 
@@ -282,5 +304,7 @@ def test_a_scheduled_task_takes_its_lock_after_task_prerun(once, locks, monkeypa
     tenants = ["public"]
     celery_signals.task_prerun.connect(lambda **named: tenants.append("acme"))
     monkeypatch.setattr(once, "get_key", lambda args, kwargs: tenants[-1])
-    a_scheduled_task(once)
-    assert (len(run_all()), locks) == (1, {})
+    monkeypatch.setattr(once, "run", lambda *args: [*locks])
+    task = a_scheduled_task(once)
+    run_all()
+    assert (Row.objects.get(id=task).result, locks) == (["acme"], {})
