@@ -141,6 +141,18 @@ def test_undo_passes_the_last_slot_of_an_entry_to_beat(app):
     Schedule.objects.update(last_slot=LATER)
     apply("--undo")
     assert column(BEAT, "last_run_at") == [LATER]
+    assert not Schedule.objects.filter(function="shop.report").exists()
+
+
+def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app):
+    sql(f"DROP TABLE {BEAT}")
+    app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
+    registry.discover()
+    write_declared(on("default"), "default")
+    dhara_import("celery-beat", "--undo")
+    assert Schedule.objects.filter(function="shop.report").exists()
+    apply("--undo")
+    assert not Schedule.objects.filter(function="shop.report").exists()
 
 
 @pytest.fixture
@@ -199,6 +211,7 @@ def test_a_second_import_names_what_has_changed_since_the_first(is_one_off, chan
     output = apply()
     assert "changed or deleted after the import" in output
     assert f"id {Task.objects.get().id if is_one_off else Schedule.objects.get().name}" in output
+    assert "changed or deleted after the import" in apply("--undo")
 
 
 def test_a_row_whose_task_has_a_lock_does_not_overlap(app):

@@ -155,7 +155,9 @@ class _LockGuardMixin:
         except (db.Error, DharaError):  # raised while enqueuing, which happens after the library acquires the lock
             lock.free(None)
             raise
-        if getattr(result, "enqueued", None) is not None and _lookup.uses_database():
+        if type(result) is AsyncResult and result.enqueued is None:
+            result.is_duplicate = True
+        elif getattr(result, "enqueued", None) is not None and _lookup.uses_database():
             _free_on_rollback(lock, result.id)
         return result
 

@@ -37,6 +37,7 @@ from django_dhara.contrib.celery import (
 from django_dhara.contrib.celery._request import Context, ExceptionInfo, FollowerPlaceholder
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
+from django_dhara.contrib.celery.canvas._flows import was_dropped
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
@@ -255,7 +256,10 @@ def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, A
     Return a marker that contains their ids. The marker is stored as the result of the current task.
     """
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **attributes)))
+    result = enqueue_whole(replacement, _successor_position(request, **attributes))
+    if was_dropped(result):
+        raise Cancel("Another call holds the lock of the replacement.")
+    return _replacement_marker(result)
 
 
 def _successor_position(request: Context, **attributes: Any) -> _sending.FlowPosition:

@@ -51,6 +51,8 @@ class AsyncResult:
     enqueued: TaskResult | None = None
     #: True if the task was enqueued with the `dhara_place` option, which holds its position in a flow.
     is_placed = False
+    #: True if a library has dropped the call, and has returned the result of the task that holds its lock.
+    is_duplicate = False
     #: True if the task was enqueued with `ignore_result`. The result is stored anyway.
     ignored = False
 

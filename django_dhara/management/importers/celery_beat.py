@@ -30,6 +30,7 @@ from django_dhara.management.importers.translation import (
     find_task,
 )
 from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks import registry
 
 _RUNS_FROM_CODE_MESSAGE = "Workers run this beat_schedule entry automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
@@ -204,8 +205,19 @@ class _BeatScheduleTable(Table):
         yield [*entries.values()]
 
 
+def _schedules_of_entries() -> list[str]:
+    registry.discover()
+    return [f"{task} {entry.name}" for task, entries in _state.declared.schedules.items() for entry in entries]
+
+
 ENTRIES = _BeatScheduleTable(
-    name="CELERY_BEAT_SCHEDULE", translate=_translate_entry, waiting="", take="", taken="", give_back=""
+    name="CELERY_BEAT_SCHEDULE",
+    translate=_translate_entry,
+    waiting="",
+    take="",
+    taken="",
+    give_back="",
+    shared_schedules=_schedules_of_entries,
 )
 
 _MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"
@@ -245,5 +257,6 @@ ROWS = Table(
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
+    shared_schedules=_schedules_of_entries,
     undo_parameters=lambda: {"is_naive_utc": not settings.USE_TZ and not _is_tz_aware()},
 )

@@ -46,6 +46,8 @@ class Table:
     outdated: str = ""
     #: A statement to run at the end of --undo.
     after_undo: str = ""
+    #: Returns the names of the schedules in code that the other queue runs again after --undo.
+    shared_schedules: Callable[[], list[str]] = list
     #: A callable that returns additional SQL parameters for `resume` and `after_undo`.
     undo_parameters: Callable[[], dict[str, Any]] = dict
 

@@ -14,10 +14,15 @@ from django_dhara.management.importers.django_q2 import MAX_REPEATS
 from django_dhara.management.importers.move import ORIGIN_KEY
 from django_dhara.management.importers.report import Report
 from django_dhara.management.importers.tables import Table, fetch_batches
+from django_dhara.models import Schedule
 from django_dhara.operate.transitions import cancel_all
 from django_dhara.schedules import change
 from django_dhara.schedules.define import load_recurrence
 
+_OUTDATED = (
+    "The old row was changed or deleted after the import. If it was disabled, disable it again after the undo. If it "
+    "was deleted, delete or cancel this one in Dhara."
+)
 _TASKS = f"""/* dhara:imported_tasks */
 SELECT id, function, metadata -> '{ORIGIN_KEY}' ->> 'id' AS source_id FROM dhara_task AS ours
 WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND metadata -> '{ORIGIN_KEY}' ->> 'table' = %(table)s
@@ -48,6 +53,8 @@ class Undo:
 
     def table(self, table: Table) -> None:
         database, params = self.backend.settings.database, {"backend": self.backend.alias, "table": table.name}
+        for [name] in self._execute(table.outdated, params) if table.outdated else ():
+            self.report.add("stays", name, _OUTDATED)
         if table.resume:
             for schedules in fetch_batches(
                 database, self._with_row_lock(_SCHEDULES.format(table=table), "ours"), params
@@ -58,6 +65,12 @@ class Undo:
             self._restore_tasks(table, tasks)
         if self.applies and table.after_undo:
             self._execute(table.after_undo, table.undo_parameters())
+        # At the next switch, these schedules would otherwise make up for slots that the other queue has run.
+        shared = Schedule.objects.using(database).filter(backend=self.backend.alias, source=Schedule.Source.CODE)
+        for id_ in (
+            shared.filter(name__in=table.shared_schedules()).values_list("id", flat=True) if self.applies else ()
+        ):
+            change.remove(self._execute, id_)
 
     @property
     def _execute(self) -> sql.Execute:

@@ -8,7 +8,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.models.functions import Now
 
 from django_dhara import Snooze, schedules, signals
-from django_dhara.contrib.celery import Task, _loading, _state, chain, states, uuid
+from django_dhara.contrib.celery import Task, _loading, _state, chain, chord, states, uuid
 from django_dhara.contrib.celery import signals as celery_signals
 from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
@@ -308,3 +308,19 @@ def test_a_scheduled_task_takes_its_lock_after_task_prerun(once, locks, monkeypa
     task = a_scheduled_task(once)
     run_all()
     assert (Row.objects.get(id=task).result, locks) == (["acme"], {})
+
+
+def test_a_dropped_first_step_drops_the_rest_of_its_flow(locking, echo):
+    def start():
+        return [(locking.si(1) | echo.si()).delay(), chord([locking.si(2), locking.si(3)], echo.si()).delay()]
+
+    first, second = start(), start()
+    assert len(run_all()) == 5
+    assert [each.state for each in (*first, *second)] == ["SUCCESS", "SUCCESS", "REJECTED", "REJECTED"]
+
+
+def test_a_task_whose_replacement_is_dropped_is_revoked(app, locking):
+    locking.apply_async([1], countdown=500)
+    result = app.task(name="swap", bind=True)(lambda self: self.replace(locking.si(1))).delay()
+    run_all()
+    assert result.state == "REVOKED"

@@ -260,8 +260,8 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         attributes = _options.without_keys(place.attributes, "group", "group_index")
         position = replace(place, continues=None, attributes=attributes)
         for index, step in enumerate(steps):
-            if _ends_chain(last_result):
-                break
+            if was_dropped(last_result):  # as in Celery, the rest of the flow is dropped with it
+                return last_result if _ends_chain(last_result) else EagerResult(uuid(), None, states.REJECTED)
             position = position.following(last_result, "chain") if index else position
             if remaining_steps := len(steps) - index - 1:
                 followers = {"chain": remaining_steps + place.followers.get("chain", 0)}
@@ -381,6 +381,13 @@ def _iter_native_results(result: GroupResult) -> Iterator[Any]:
                 yield from _iter_native_results(step_result)
             elif isinstance(step_result, AsyncResult) and step_result.enqueued is not None:
                 yield native_result_of(step_result)
+
+
+def was_dropped(result: object) -> bool:
+    """Return whether a step, or a member of it, was not enqueued because another call holds its lock."""
+    if isinstance(result, GroupResult):
+        return any(map(was_dropped, result))
+    return _ends_chain(result) or (isinstance(result, AsyncResult) and result.is_duplicate)
 
 
 def _ends_chain(result: object) -> bool:
