@@ -220,3 +220,17 @@ def test_a_row_whose_task_has_a_lock_does_not_overlap(app):
     apply()
     ours = Schedule.objects.get()
     assert (ours.may_overlap, ours.options["metadata"]["celery.flow"]) == (False, {"needs_lock": True})
+
+
+def test_a_row_keeps_the_expiry_of_its_task(app):
+    app.task(name="shop.stale", expires=3)(lambda: None)
+    add(BEAT, name="often", task="shop.stale", **hourly())
+    add(BEAT, name="once", task="shop.stale", one_off=True, **times("clocked", clocked_time=LATER))
+    apply()
+    assert Schedule.objects.get().options["metadata"]["celery"]["lasts"] == 3
+    assert Task.objects.get().expires_at == LATER + timedelta(seconds=3)
+
+
+def test_the_import_says_that_the_end_of_a_schedule_cancels_no_task():
+    add(BEAT, expires=LATER, **hourly())
+    assert "already queued then still run" in apply()

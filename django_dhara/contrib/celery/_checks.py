@@ -178,6 +178,9 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
         yield Warning(message, hint=hint, id="dhara.W106")
     for problem, hint in find_timing_differences(schedule, app) if name in running_entries() else ():
         yield Warning(f"{label} {problem}.", hint=hint, id="dhara.W120")
+    for key in sorted(entry.keys() & {"enabled", "expires", "one_off", "start_time"}):
+        hint = "Only django-celery-beat reads it. If the entry should not run, remove the entry."
+        yield Warning(f"{label} has the key {key!r}, which has no effect.", hint=hint, id="dhara.W102")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
         hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Remove the option."
         yield Warning(f"{label} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")

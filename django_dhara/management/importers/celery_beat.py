@@ -42,8 +42,10 @@ def _translate_row(row: Any) -> Translation:
     _fix_naive_times(row)
     _check_is_needed(row)
     headers = _decode_json(row.headers or "{}") or {}
-    if find_task(row.task).module_path in _state.declared.tasks:
+    if task := _state.declared.tasks.get(find_task(row.task).module_path):
         headers["periodic_task_name"] = row.name  # as django-celery-beat does
+        if task.expires and not (row.expire_seconds or row.expires):
+            row.expire_seconds = _options.to_timedelta(task.expires, "expires").total_seconds()
     options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": headers}
     if row.one_off:
         # A one-off row becomes a task. Drop its relative expiry, which would be counted from the time of the import.
@@ -56,8 +58,9 @@ def _translate_row(row: Any) -> Translation:
         raise RowNotNeeded("It expires before its next run.")
     if row.one_off:
         return _as_one_off_task(row, translation, first_slot)
-    has_lock = _sending.has_lock(_state.declared.tasks.get(translation.task.module_path))
-    recurrence = replace(recurrence, end=row.expires, overlaps=not has_lock)
+    if row.expires:
+        translation.notes.append("The schedule ends at its expiry, but tasks that are already queued then still run.")
+    recurrence = replace(recurrence, end=row.expires, overlaps=not _sending.has_lock(task))
     return replace(translation, repeat=ScheduleSpec(row.name, recurrence, first_slot, is_paused=not row.enabled))
 
 

@@ -164,3 +164,8 @@ def test_the_examples_of_the_guide_run(db):
     assert names["sync"].delay(7).native.state == "HELD"
     with mock.patch.object(names["sync"], "run", side_effect=OSError):
         assert [each.task.name for each in run_all()] == ["sync", "tell_support"]
+
+
+def test_a_check_reports_the_keys_of_an_entry_that_only_django_celery_beat_reads(app, echo):
+    app.conf.beat_schedule = {"off": {"task": echo.name, "schedule": 60, "enabled": False}}
+    assert [(each.id, "'enabled'" in each.msg) for each in check_celery()] == [("dhara.W102", True)]

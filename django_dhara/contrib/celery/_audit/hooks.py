@@ -72,8 +72,10 @@ def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Fi
     if owner is None or owner not in layer_classes(module.value(module.parent(node))):
         return
     if "retries" in (source := ast.unparse(node)) or "on_commit" not in source:
-        difference = f"Entries of beat, and retries with the same arguments and options, skip this {node.name}()."
-        yield Finding("W142", difference, "Override retry() too, and put what an entry needs into the entry.")
+        difference = (
+            f"Beat's entries and rows, and retries with the same arguments and options, skip this {node.name}()."
+        )
+        yield Finding("W142", difference, "Override retry() too, and add what it supplies to each entry and row.")
 
 
 def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
