@@ -2,7 +2,7 @@
 
 import os
 import signal
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from time import monotonic
 
 import psycopg
@@ -55,8 +55,11 @@ def crash_after_claim(arena, draw):
 @fault("crash backend")
 def crash_backend(arena, draw):
     """Kill one backend, which makes PostgreSQL terminate all others and recover."""
-    with arena.during("crash backend", down=True), suppress(psycopg.OperationalError):
-        connection = arena.server.connect()
+    with (
+        arena.during("crash backend", down=True),
+        suppress(psycopg.OperationalError),
+        closing(arena.server.connect()) as connection,  # it survives if the chosen backend has just exited
+    ):
         chosen = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
         pids = [pid for (pid,) in connection.execute(chosen)]
         if pids:
