@@ -149,7 +149,7 @@ def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app):
     app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
     registry.discover()
     write_declared(on("default"), "default")
-    dhara_import("celery-beat", "--undo")
+    assert "the undo deletes its schedule" in dhara_import("celery-beat", "--undo")
     assert Schedule.objects.filter(function="shop.report").exists()
     apply("--undo")
     assert not Schedule.objects.filter(function="shop.report").exists()

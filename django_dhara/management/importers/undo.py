@@ -23,6 +23,7 @@ _OUTDATED = (
     "The old row was changed or deleted after the import. If it was disabled, disable it again after the undo. If it "
     "was deleted, delete or cancel this one in Dhara."
 )
+_SHARED = "The old queue runs this entry again, so the undo deletes its schedule and that schedule's history in Dhara."
 _TASKS = f"""/* dhara:imported_tasks */
 SELECT id, function, metadata -> '{ORIGIN_KEY}' ->> 'id' AS source_id FROM dhara_task AS ours
 WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND metadata -> '{ORIGIN_KEY}' ->> 'table' = %(table)s
@@ -65,12 +66,15 @@ class Undo:
             self._restore_tasks(table, tasks)
         if self.applies and table.after_undo:
             self._execute(table.after_undo, table.undo_parameters())
-        # At the next switch, these schedules would otherwise make up for slots that the other queue has run.
-        shared = Schedule.objects.using(database).filter(backend=self.backend.alias, source=Schedule.Source.CODE)
-        for id_ in (
-            shared.filter(name__in=table.shared_schedules()).values_list("id", flat=True) if self.applies else ()
-        ):
-            change.remove(self._execute, id_)
+        self._delete_shared_schedules(table)
+
+    def _delete_shared_schedules(self, table: Table) -> None:
+        """At the next switch, these schedules would otherwise make up for slots that the other queue has run."""
+        ours = Schedule.objects.using(self.backend.settings.database).filter(backend=self.backend.alias)
+        for schedule in ours.filter(source=Schedule.Source.CODE, name__in=table.shared_schedules()):
+            self.report.add("needless", schedule.name, _SHARED)
+            if self.applies:
+                change.remove(self._execute, schedule.id)
 
     @property
     def _execute(self) -> sql.Execute:
