@@ -105,7 +105,7 @@ def get_option(task: Task, name: str) -> Any:
 
 
 def _get_setting(task: Task, name: str) -> Any:
-    """Check all apps, because there is no way to know which app the project used to start its Celery worker."""
+    """Return the setting from the first app that has it, since a worker serves the tasks of all apps."""
     return next(filter(None, (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))), None)
 
 

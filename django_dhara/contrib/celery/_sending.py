@@ -257,9 +257,8 @@ def describe_unused_route_options(task: Task, route: Mapping[str, Any]) -> list[
 
 def _warn_about_options(task: Task, options: Mapping[str, Any], position: FlowPosition) -> None:
     """Warn about options that work differently than in Celery. Like Celery, don't reject unknown options."""
-    for name in sorted(
-        options.keys() - KNOWN_OPTIONS - {"once" if has_lock(task) and not position.needs_lock else None}
-    ):
+    library_options = {"once"} if has_lock(task) and not position.needs_lock else set()
+    for name in sorted(options.keys() - KNOWN_OPTIONS - library_options):
         remedy = REMEDIES.get(name, f"The supported options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} in a call to {task.name} has no effect. {remedy}")
     if position.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):

@@ -177,6 +177,5 @@ def count_crashes(task: Task | None, errors: Sequence[Any], failures: int) -> in
     if not (failures and task and _options.get_option(task, "reject_on_worker_lost")):
         return 0
     classes = [each.exception_class_path for each in errors]
-    return [each for each in classes if each != "django_dhara.errors.WorkerLost"][-failures:].count(
-        "django_dhara.errors.ChildDied"
-    )
+    failed_classes = [each for each in classes if each != "django_dhara.errors.WorkerLost"]
+    return failed_classes[-failures:].count("django_dhara.errors.ChildDied")

@@ -170,7 +170,7 @@ class Task:
             TypeError: the arguments do not match the function's signature, or cannot be stored.
             NotSupported: an option has no equivalent in django_dhara.
         """
-        options |= {"task_id": task_id or None, "link": link, "link_error": link_error, "shadow": shadow}
+        options |= {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         if self.is_foreign or not self.app.conf.task_always_eager:
             return self.app.send_task(self.name, args, kwargs, task_type=self, **options)
         return self.apply(*_sending.prepare_eager_arguments(self, args or (), kwargs or {}, options), **options)
