@@ -45,7 +45,7 @@ def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name
 def test_without_a_child_process_a_crashing_task_is_dead_after_max_lost(crew, database, tmp_path):  # D01
     """Each child ends before it is ready."""
     (tmp_path / "childless.py").write_text(
-        "import os, sys\nfrom tests.settings import *\nif sys.argv[0] == '-c':\n    os._exit(1)\n"
+        "import os, sys\nfrom tests.settings import *\nif '-c' in sys.orig_argv:\n    os._exit(1)\n"
     )
     where = f"{tmp_path}:{__file__.rpartition('/tests/')[0]}"
     killer = database.add("die", "die")

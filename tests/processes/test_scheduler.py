@@ -38,14 +38,14 @@ def test_each_slot_starts_one_task_while_workers_are_killed(crew):
     each_tenth_of_a_second()
     workers = [crew.start() for _ in range(3)]
     until(lambda: Slot.objects.count() > 10)
-    ends, killed = monotonic() + 4, 0
-    while monotonic() < ends:
+    for _ in range(8):
         sleep(random.uniform(0.05, 0.3))
-        workers.pop(0).kill()
+        oldest = workers.pop(0)
+        until(lambda oldest=oldest: crew.is_ready(oldest), 30)  # killing a worker that is still starting proves nothing
+        oldest.kill()
         workers.append(crew.run("dhara_worker"))
-        killed += 1
-    until(lambda: crew.database.states() == {"COMPLETED"} or Task.objects.count() > 60)
-    assert killed > 5
+    at_last_kill = Slot.objects.count()
+    until(lambda: Slot.objects.count() > max(at_last_kill, 40))
     assert all_slots_ran_once() > 40
 
 

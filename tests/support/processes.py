@@ -211,11 +211,11 @@ class Crew:
     def start(self, *flags, **env):
         """A worker, ready to claim."""
         worker = self.run("dhara_worker", *flags, **env)
-        until(lambda: self._is_ready(worker) or not worker.lives, 30)
+        until(lambda: self.is_ready(worker) or not worker.lives, 30)
         assert worker.lives, worker.log
         return worker
 
-    def _is_ready(self, worker):
+    def is_ready(self, worker):
         """Whether the worker has registered and entered its main loop."""
         statement = """
             SELECT 1 FROM dhara_worker AS worker JOIN pg_stat_activity AS session
