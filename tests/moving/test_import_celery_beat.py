@@ -139,14 +139,19 @@ def test_undo_passes_the_last_slot_of_an_entry_to_beat(app):
     registry.discover()
     write_declared(on("default"), "default")
     Schedule.objects.update(last_slot=LATER)
+    assert dhara_import("celery-beat", "--undo").count("the undo deletes its schedule") == 1
     apply("--undo")
     assert column(BEAT, "last_run_at") == [LATER]
     assert not Schedule.objects.filter(function="shop.report").exists()
 
 
-def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app):
+@pytest.mark.parametrize("is_in_settings", [True, False])
+def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app, is_in_settings):
     sql(f"DROP TABLE {BEAT}")
-    app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
+    if is_in_settings:
+        app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
+    else:
+        app.add_periodic_task(60, app.signature("shop.report"), name="news")
     registry.discover()
     write_declared(on("default"), "default")
     assert "the undo deletes its schedule" in dhara_import("celery-beat", "--undo")

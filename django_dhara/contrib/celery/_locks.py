@@ -36,6 +36,7 @@ class _OnceLock:
     """A celery-once lock. It has a timeout, and does not record which task holds it."""
 
     key: str
+    names_holder = False
 
     def __init__(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.backend, self.key = task.once_backend, task.get_key(args, kwargs)
@@ -76,6 +77,7 @@ class _SingletonLock:
     """A celery-singleton lock. Its value is the id of the task that holds it, and by default it never expires."""
 
     key: str
+    names_holder = True
 
     def __init__(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.backend, self.key = task.singleton_backend, task.generate_lock(task.name, args, kwargs)
@@ -145,7 +147,7 @@ class _LockGuardMixin:
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         if self.app.conf.task_always_eager or options.get("retries"):
             return with_lock.apply_async(args, kwargs, *extra_args, **options)
-        if position.after:  # in Celery, a step is sent only when the earlier tasks have ended
+        if position.after or position.inputs:  # in Celery, a step is sent only when the earlier tasks have ended
             options["dhara_place"] = replace(position, needs_lock=True)
             return without_lock.apply_async(args, kwargs, *extra_args, **options)
         lock = self._lock_class(self, args or (), kwargs or {})
@@ -157,8 +159,11 @@ class _LockGuardMixin:
             raise
         if type(result) is AsyncResult and result.enqueued is None:
             result.is_duplicate = True
-        elif getattr(result, "enqueued", None) is not None and _lookup.uses_database():
-            _free_on_rollback(lock, result.id)
+        elif (enqueued := getattr(result, "enqueued", None)) is not None and _lookup.uses_database():
+            if enqueued.duplicate and _lookup.is_waiting_for_lock(enqueued.id):  # the equal unique task will take it
+                lock.free(result.id)
+            else:
+                _free_on_rollback(lock, result.id)
         return result
 
 
@@ -173,11 +178,13 @@ def lock_at_start(task: object, request: Context) -> None:
     ):
         lock = task._lock_class(task, request.args, request.kwargs)  # noqa: SLF001 - defined in this module
         lock.free_if_abandoned()
-        # An atomic run rolls back its checkpoint, so after such a run, the lock may be the task's own.
-        may_be_own = _notes.get_run(context).is_atomic and request.delivery_info["redelivered"]
+        # An atomic task cannot note that it has the lock, so after an earlier run, an anonymous lock may be its own.
+        is_atomic = _notes.get_run(context).is_atomic
+        may_be_own = is_atomic and not lock.names_holder and request.delivery_info["redelivered"]
         if not (lock.take(task, request.id) or may_be_own):
             raise Cancel("Another call of this task holds its lock.")
-        context.save_checkpoint(_notes.LOCKED)
+        if not is_atomic:
+            context.save_checkpoint(_notes.LOCKED)
 
 
 def _free_on_rollback(lock: _Lock, task_id: str) -> None:
@@ -211,14 +218,16 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _LockGuardMixin):
         metadata = _metadata.get_metadata(task_result)
-        needs_lock = _needs_lock(metadata)
-        if (needs_lock and task_result.started_at is None) or _lookup.is_waiting_for_lock(task_result.id):
+        needs_lock, lock_class = _needs_lock(metadata), task._lock_class  # noqa: SLF001 - defined in this module
+        if needs_lock and task_result.started_at is None:
+            return
+        if not lock_class.names_holder and _lookup.is_waiting_for_lock(task_result.id):
             return
         if needs_lock:
             args, kwargs = _arguments.decode_from_result(task_result)
         else:  # a step from an earlier release has no lock if its key needs a result, so the placeholder has to stay
             args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, metadata)
-        task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - defined in this module
+        lock_class(task, args, kwargs).free_if_abandoned(task_result)
 
 
 def _needs_lock(metadata: Mapping[str, Any]) -> bool:

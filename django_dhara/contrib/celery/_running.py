@@ -95,7 +95,7 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures > crashes:
         request.eta = _options.to_iso_time(claim.run_at)
-    countdown_snooze_count = int(request.get("pause") is not None and context.checkpoint is not None)
+    countdown_snooze_count = int(request.get("pause") is not None and _has_paused(context))
     was_snoozed = claim.snoozed > countdown_snooze_count
     request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or was_snoozed or crashes)
     request.delivery_info["priority"] *= _options.priority_sign(task)
@@ -110,8 +110,9 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
     of a task created by a beat entry (stored as "lasts"), and the expiry time of a retry.
     """
     attributes, result = _metadata.get_section(metadata, _metadata.REQUEST), context.task_result
-    if "pause" in attributes and context.checkpoint is None:
-        context.save_checkpoint(_notes.PAUSED)
+    if "pause" in attributes and not _has_paused(context):
+        if not _notes.get_run(context).is_atomic:
+            context.save_checkpoint(_notes.PAUSED)
         raise Snooze(attributes["pause"])
     is_retry = context.failures and _metadata.get_section(metadata, _metadata.FLOW).get("retries_expire")
     due_at, started_at = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
@@ -124,6 +125,12 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
             request.expires = None
         elif result.last_attempted_at and result.last_attempted_at >= expiry:
             raise Cancel(EXPIRED)
+
+
+def _has_paused(context: RunContext) -> bool:
+    """Return whether the task has waited for its countdown. The snooze of an atomic task rolls back any checkpoint."""
+    run = _notes.get_run(context)
+    return run.claim.snoozed > 0 if run.is_atomic else context.checkpoint is not None
 
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

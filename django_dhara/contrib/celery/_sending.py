@@ -142,6 +142,8 @@ def enqueue_step(
             connection.run_on_commit.pop()[1]()
     finally:
         _pending_step.reset(token)
+    # A call that was put off looks like a duplicate to a lock, but its row shows that it is not one.
+    prefers_row |= isinstance(returned, AsyncResult) and returned.is_duplicate
     is_returned = isinstance(returned, AsyncResult | GroupResult) and not prefers_row
     return results[-1] if results and not is_returned else returned
 

@@ -194,7 +194,7 @@ class _BeatScheduleTable(Table):
     """Presents the `beat_schedule` setting as a table, omitting entries that Celery beat has copied to the database."""
 
     def exists(self, database: str) -> bool:
-        return any(self.read(database, lock=False))
+        return any(self.read(database, lock=False)) or bool(_schedules_of_entries())
 
     def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
         entries = {
@@ -260,6 +260,5 @@ ROWS = Table(
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
-    shared_schedules=_schedules_of_entries,
     undo_parameters=lambda: {"is_naive_utc": not settings.USE_TZ and not _is_tz_aware()},
 )

@@ -7,8 +7,8 @@ import pytest
 from django.db import OperationalError, connection, transaction
 from django.db.models.functions import Now
 
-from django_dhara import Snooze, schedules, signals
-from django_dhara.contrib.celery import Task, _loading, _state, chain, chord, states, uuid
+from django_dhara import Snooze, Unique, schedules, signals
+from django_dhara.contrib.celery import Task, _loading, _state, chain, chord, group, states, uuid
 from django_dhara.contrib.celery import signals as celery_signals
 from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
 from django_dhara.contrib.celery.exceptions import Ignore
@@ -324,3 +324,65 @@ def test_a_task_whose_replacement_is_dropped_is_revoked(app, locking):
     result = app.task(name="swap", bind=True)(lambda self: self.replace(locking.si(1))).delay()
     run_all()
     assert result.state == "REVOKED"
+
+
+@pytest.mark.parametrize(("is_atomic", "finished"), [(False, [3]), (True, [])])
+def test_a_task_whose_replacement_loses_a_member_is_revoked(app, locking, echo, is_atomic, finished):
+    locking.apply_async([1], countdown=500)
+    options = {"name": "swap", "bind": True, "dhara": {"atomic": is_atomic}}
+    result = app.task(**options)(lambda self: self.replace(group(locking.si(1), echo.si(3)))).delay()
+    run_all()
+    assert result.state == "REVOKED"
+    assert [row.payload["args"][0] for row in Row.objects.filter(state="COMPLETED")] == finished
+
+
+def test_the_body_of_an_empty_chord_frees_the_lock_that_it_has_taken(locking, locks):
+    result = chord([], locking.s()).delay()
+    run_all()
+    assert (result.state, locks) == ("SUCCESS", {})
+
+
+def test_an_atomic_singleton_that_cancels_itself_frees_its_lock(app, locks):
+    options = {"base": Singleton, "singleton_backend": locks, "dhara": {"atomic": True}}
+    task = a_scheduled_task(app.task(name="atomic", **options)(lambda number: mock.Mock(side_effect=Ignore)()))
+    run_all()
+    assert (Row.objects.get(id=task).state, locks) == ("CANCELED", {})
+
+
+def test_an_interrupted_atomic_singleton_respects_the_lock_of_another_call(app, locks):
+    task = app.task(name="atomic", base=Singleton, singleton_backend=locks, dhara={"atomic": True})(lambda number: 1)
+    task.apply_async([1], countdown=500)
+    Row.objects.filter(id=(scheduled := a_scheduled_task(task))).update(interrupted=1)
+    run_all()
+    assert (Row.objects.get(id=scheduled).state, [*locks]) == ("CANCELED", ["[1]"])
+
+
+def test_a_call_that_is_put_off_behind_the_lock_is_not_a_duplicate(app, locks, echo):
+    class Later(Task):
+        def apply_async(self, args=None, kwargs=None, task_id=None, **options):
+            transaction.on_commit(lambda: Task.apply_async(self, args, kwargs, task_id, **options))
+            return self.AsyncResult(task_id)
+
+    base = type("Both", (Singleton, Later), {})
+    task = app.task(name="both", base=base, singleton_backend=locks)(lambda number: number)
+    result = chain(task.si(1), echo.s()).delay()
+    run_all()
+    assert (result.state, locks) == ("SUCCESS", {})
+
+
+def test_a_unique_call_leaves_the_lock_to_the_scheduled_task_that_it_joins(app, locks):
+    task = app.task(name="unique", base=QueueOnce, once_backend=locks, dhara={"unique": Unique()})(lambda number: 1)
+    scheduled = a_scheduled_task(task)
+    assert task.delay(1).enqueued.duplicate
+    run_all()
+    assert (Row.objects.get(id=scheduled).state, locks) == ("COMPLETED", {})
+
+
+def test_an_atomic_step_waits_for_its_countdown_once(app, locks, echo):
+    options = {"base": QueueOnce, "once_backend": locks, "dhara": {"atomic": True}, "bind": True}
+    task = app.task(name="atomic", **options)(lambda self: self.request.delivery_info["redelivered"])
+    step = chain(echo.si(), task.si().set(countdown=60)).delay()
+    run_all()
+    Row.objects.filter(state="PENDING").update(run_at=Now())
+    run_all()
+    assert (step.state, step.result) == ("SUCCESS", False)
