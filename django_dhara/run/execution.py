@@ -151,7 +151,7 @@ def prepare(run: Run) -> Outcome | None:
 
 def execute(run: Run) -> Outcome:
     """Call the synchronous function of a prepared run, and return its outcome."""
-    if tracing.tracer is None:
+    if tracing.tracer is None and tracing.isolator is None:
         return _execute(run)
     with tracing.trace_run(run) as record_outcome:
         outcome = _execute(run)
@@ -218,7 +218,7 @@ def _execute_atomic(run: Run) -> Outcome:
 
 async def aexecute(run: Run) -> Outcome:
     """Call the `async def` function of a prepared run, and return its outcome."""
-    if tracing.tracer is None:
+    if tracing.tracer is None and tracing.isolator is None:
         return await _aexecute(run)
     with tracing.trace_run(run) as record_outcome:
         outcome = await _aexecute(run)

@@ -58,12 +58,21 @@ def use(new: Tracer | None) -> None:
     tracer = new
 
 
+#: Wraps each run in a scope of its own, for an error tracker such as `contrib.sentry`.
+isolator: Callable[[Run], AbstractContextManager[object]] | None = None
+
+
+def isolate_with(new: Callable[[Run], AbstractContextManager[object]] | None) -> None:
+    global isolator
+    isolator = new
+
+
 @contextmanager
 def trace_run(run: Run) -> Iterator[Callable[[Outcome], None]]:
-    """Trace a run with the active tracer. Exceptions from the tracer are logged and do not affect the run or worker."""
-    assert tracer is not None
-    start_span, spans = tracer.running, ExitStack()
-    record_outcome = _call_safely(lambda: spans.enter_context(start_span(run)))
+    """Wrap a run with the active isolator and tracer. Their exceptions are logged, and do not affect the run."""
+    spans = ExitStack()
+    _call_safely(lambda: isolator and spans.enter_context(isolator(run)))
+    record_outcome = _call_safely(lambda: tracer and spans.enter_context(tracer.running(run)))
     try:
         yield lambda outcome: _call_safely(lambda: record_outcome(outcome)) if record_outcome else None
     finally:

@@ -9,7 +9,7 @@ import sentry_sdk
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 
-from django_dhara import lifecycle, signals
+from django_dhara import lifecycle, signals, task
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_finished
 from django_dhara.contrib.sentry import arguments, listener
@@ -81,6 +81,42 @@ def test_tasks_that_die_with_the_same_error_share_a_fingerprint(db, events):
     first, second, third = (tuple(event["fingerprint"]) for event in events)
     assert first == second != third
     assert first[:2] == ("django_dhara", "tests.app.tasks.fail")
+
+
+def identify(name, fails=False):
+    sentry_sdk.set_user({"id": name})
+    sentry_sdk.set_tag("shop", name)
+    sentry_sdk.add_breadcrumb(message=name)
+    if fails:
+        raise ValueError
+
+
+@task
+def identifying(name, fails=False):
+    identify(name, fails)
+
+
+@task
+async def aidentify(name, fails=False):
+    identify(name, fails)
+
+
+@task
+def report():
+    sentry_sdk.capture_message("unrelated")
+
+
+@pytest.mark.parametrize("function", [identifying, aidentify])
+def test_the_user_tags_and_breadcrumbs_of_a_run_reach_only_its_own_event(db, events, function):
+    function.enqueue("alice")
+    function.using(max_attempts=1).enqueue("bob", fails=True)
+    report.enqueue()
+    run_all()
+    failure, _ = events
+    assert (failure["user"], failure["tags"]["shop"]) == ({"id": "bob"}, "bob")
+    assert "bob" in [each.get("message") for each in failure["breadcrumbs"]["values"]]
+    first, second = ([event.get(part) for part in ("user", "tags", "breadcrumbs")] for event in events)
+    assert places("alice", [first, second]) == places("bob", second) == []
 
 
 def test_a_failed_run_that_is_retried_sends_no_event(db, events):

@@ -4,6 +4,7 @@ import sentry_sdk
 
 from django_dhara import signals
 from django_dhara.contrib.sentry import listener
+from django_dhara.telemetry import tracing
 from tests.support.observers import report_to
 
 
@@ -15,5 +16,6 @@ def listening(settings, **options):
     yield found
     signals.task_dead.disconnect(dispatch_uid=listener._UID)
     signals.attempt_failed.disconnect(dispatch_uid=listener._UID)
+    tracing.isolate_with(None)
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)

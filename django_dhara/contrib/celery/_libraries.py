@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.util import find_spec
+from types import FunctionType, ModuleType
 from typing import Any
 from weakref import ReferenceType
 
@@ -19,6 +20,8 @@ from django_dhara.contrib.celery.app import Celery
 _STAND_IN_HINT = "Call stand_in_for_celery() at the top of the project's __init__.py"
 _STAND_IN_ALTERNATIVE = "Alternatively, call stand_in_for_celery() at the top of the project's __init__.py."
 _PING_CHECK_PATH = "health_check.contrib.celery.Ping"
+#: The parts of Celery that do not work with adopted tasks. `celery.local` has `current_app` and `current_task`.
+_CELERY_ONLY_MODULES = {"billiard.exceptions", "celery.canvas", "celery.exceptions", "celery.local", "celery.result"}
 
 
 def check_libraries() -> Iterator[CheckMessage]:
@@ -27,6 +30,7 @@ def check_libraries() -> Iterator[CheckMessage]:
         if celery is not None:
             yield from _check_unmigrated_tasks(celery.current_app)
             yield from _check_unmigrated_receivers()
+            yield from _check_adopted_modules()
         yield from _check_celery_clients()
     yield from _check_unused_tables()
     yield from _check_sentry()
@@ -48,6 +52,26 @@ def _check_unmigrated_tasks(celery_app: Any) -> Iterator[CheckMessage]:
             ),
             id="dhara.W109",
         )
+
+
+def _check_adopted_modules() -> Iterator[CheckMessage]:
+    for path in sorted({task.__module__ for task in _state.declared.tasks.values()}):
+        module_globals = getattr(sys.modules.get(path), "__dict__", {})
+        if names := sorted(name for name, value in module_globals.items() if _origin_of(value) in _CELERY_ONLY_MODULES):
+            yield Warning(
+                f"The tasks of {path} run in django_dhara, but these names in it belong to Celery, which neither "
+                f"raises their exceptions nor knows their results: {', '.join(names)}.",
+                hint=f"In your own code, import them from django_dhara.contrib.celery. {_STAND_IN_ALTERNATIVE}",
+                id="dhara.W109",
+            )
+
+
+def _origin_of(value: Any) -> str:
+    """Return the name of the module that defines a value, without evaluating a lazy object."""
+    kind = type(value)
+    if kind is ModuleType:
+        return str(value.__name__)
+    return str((value if issubclass(kind, type | FunctionType) else kind).__module__)
 
 
 def _check_unmigrated_receivers() -> Iterator[CheckMessage]:

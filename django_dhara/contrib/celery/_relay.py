@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from importlib import import_module
+from signal import SIGTERM
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -49,7 +50,9 @@ def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
     signals.celeryd_init.send(worker, instance=instance, conf=instance.app.conf, options={})
     signals.worker_init.send(instance)
     signals.celeryd_after_setup.send(worker, instance=instance, conf=instance.app.conf)
-    if not processes:
+    if processes:
+        _run_boot_steps()  # this process sends the signals about tasks that were killed or have expired
+    else:
         _warn_about_time_limits()
         _on_process_started()
     _enable_sentry()
@@ -104,9 +107,14 @@ def _remove_null_handlers() -> None:
 
 def _on_process_started(**kwargs: Any) -> None:
     _remove_null_handlers()
+    _run_boot_steps()
+    signals.worker_process_init.send(None)
+    _enable_sentry()
+
+
+def _run_boot_steps() -> None:
     for step in filter(is_supported_step, boot_steps()):
         step(None)
-    signals.worker_process_init.send(None)
 
 
 def boot_steps() -> list[Any]:
@@ -136,7 +144,8 @@ def _on_task_canceled(task_result: TaskResult, **kwargs: Any) -> None:
     if stored_result.reason != _status.IGNORED_REASON and not _is_skipped_step(stored_result, request.parent_id):
         request.args, request.kwargs = _arguments.decode_from_result(stored_result)
         expired, terminated = stored_result.reason == EXPIRED, _lookup.was_terminated(stored_result.id)
-        signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)
+        signum = SIGTERM if terminated else None
+        signals.task_revoked.send(task, request=request, terminated=terminated, signum=signum, expired=expired)
 
 
 def _is_skipped_step(result: TaskResult, parent_id: str | None) -> bool:

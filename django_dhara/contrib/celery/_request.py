@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
@@ -60,7 +61,8 @@ class Context:
     own_max_retries: int | None = None
     #: How often the task object has been called during this run.
     direct_calls = 0
-    replaced_by: Any = None
+    #: Enqueues the replacement, in the context in which `replace()` was called.
+    replaced_by: Callable[[], Any] | None = None
 
     __getattr__ = missing_attribute
 

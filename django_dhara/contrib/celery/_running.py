@@ -166,7 +166,7 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if (request.next_tries or request.replaced_by is not None) and request.dhara and request.dhara.canceled:
         raise Cancel("The task was canceled before it could be retried or replaced.")
     if request.replaced_by is not None:
-        return enqueue_replacement(request, request.replaced_by)
+        return request.replaced_by()
     if request.next_tries or state == states.RETRY:
         return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
@@ -257,13 +257,13 @@ def _remaining_delay(retry: Retry) -> float:
     return max(_options.to_timedelta(retry.when or 0, "countdown").total_seconds() - elapsed, 0)
 
 
-def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
+def enqueue_replacement(request: Context, replacement: Signature, schema: str | None) -> dict[str, Any]:
     """Enqueue the tasks that replace the current task.
 
     Return a marker that contains their ids. The marker is stored as the result of the current task.
     """
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    result = enqueue_whole(replacement, _successor_position(request, **attributes))
+    result = enqueue_whole(replacement, replace(_successor_position(request, **attributes), schema=schema))
     if was_dropped(result):
         raise Cancel("Another call holds the lock of the replacement.")
     return _replacement_marker(result)

@@ -12,7 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _native, _options, _publishing, _state, signals
+from django_dhara.contrib.celery import (
+    _arguments,
+    _lookup,
+    _metadata,
+    _native,
+    _options,
+    _publishing,
+    _state,
+    _tenants,
+    signals,
+)
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
@@ -88,6 +98,8 @@ class FlowPosition:
     header: tuple[After, ...] = ()
     #: Whether the task has to take the lock of its class when it starts; see `_locks`.
     needs_lock: bool = False
+    #: The schema in which the call runs, unless it names another; see `_tenants`.
+    schema: str | None = None
 
     @property
     def is_required(self) -> bool:
@@ -98,13 +110,14 @@ class FlowPosition:
         """Return the position of the next step. `result` is the result of enqueuing the step at this position."""
         parent = previous_result = native_result_of(result)
         after = to_after(previous_result) if previous_result else self.after
-        attributes = dict(self.attributes)
+        attributes, schema = dict(self.attributes), self.schema
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
             parent_id = _metadata.get_celery_id(parent)
-            root_id = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST).get("root_id")
-            attributes |= {"parent_id": parent_id, "root_id": root_id or parent_id}
+            request = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST)
+            attributes |= {"parent_id": parent_id, "root_id": request.get("root_id") or parent_id}
+            schema = request.get("headers", {}).get(_tenants.HEADER)
         header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self,
@@ -113,6 +126,7 @@ class FlowPosition:
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
+            schema=schema,
         )
 
 

@@ -2,29 +2,40 @@
 
 Events are grouped by function and error fingerprint, as in the admin and the log, so that a thousand tasks with the
 same error appear as one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.
+
+Each run has its own scope, so the user, tags and breadcrumbs that a function sets do not reach other tasks' events.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import Any
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
-from sentry_sdk.scope import add_global_event_processor
+from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
 from sentry_sdk.types import Event, Hint
 
 from django_dhara import signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.encoding.typed import to_plain
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_lines, tracing
+
+if TYPE_CHECKING:
+    from django_dhara.run.state import Run
 
 #: The `dispatch_uid` of the receivers, so that each is connected only once.
 _UID = "django_dhara.contrib.sentry"
+#: The scopes of the latest runs that raised an exception, by task id and attempt. Another thread sends their events.
+_failed_scopes: deque[tuple[object, Scope]] = deque(maxlen=100)
 
 
 def install() -> None:
     """Start sending events. The project may initialize Sentry's client before or after this call."""
+    tracing.isolate_with(_isolate_run)
     signals.task_dead.connect(report_dead, dispatch_uid=_UID)
     if project.read_with_fallbacks().sentry_attempts:
         signals.attempt_failed.connect(report_failed, dispatch_uid=_UID)
@@ -34,6 +45,14 @@ def install() -> None:
 
 
 _installed_processors: list[Any] = []
+
+
+@contextmanager
+def _isolate_run(run: Run) -> Iterator[None]:
+    with sentry_sdk.isolation_scope() as scope:
+        yield
+    if run.exception is not None:
+        _failed_scopes.append(((run.claim.id, run.claim.attempt), scope))
 
 
 def _filter_event(event: Event, hint: Hint) -> Event | None:
@@ -69,7 +88,8 @@ def _send_event(result: Any, level: str) -> None:
     log_fields, function = signals.current_log_fields.get(), result.task.module_path
     last_error = result.errors[-1] if result.errors else None
     class_path = last_error.exception_class_path if last_error else "unknown"
-    with sentry_sdk.new_scope() as scope:
+    run_scope = dict(_failed_scopes.copy()).get((log_fields.get("task_id"), log_fields.get("attempt")))
+    with use_isolation_scope(run_scope) if run_scope else nullcontext(), sentry_sdk.new_scope() as scope:
         scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")
         scope.fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]

@@ -3,14 +3,16 @@
 import sys
 import weakref
 from importlib.util import module_from_spec
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
 import sentry_sdk
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.urls import include, path
+from django.utils import translation
 from django.views import View
 
 from django_dhara.contrib import celery as ours
@@ -141,6 +143,55 @@ def test_a_run_enqueues_its_successor_before_receivers_leave_its_tenant(app, db,
     assert heard[:2] == ["before_task_publish", "task_postrun"]
 
 
+def test_a_replacement_is_sent_with_the_context_and_the_schema_of_its_call(app, db, monkeypatch):
+    monkeypatch.setattr(connections["default"], "schema_name", "public", raising=False)
+    signals.before_task_publish.connect(lambda headers, **named: headers.update(language=translation.get_language()))
+    look = app.task(name="look", bind=True)(lambda self: self.request.headers)
+
+    @app.task(name="dispatch", bind=True, tenant_databases=None)
+    def dispatch(self):
+        with translation.override("de"), mock.patch.object(connections["default"], "schema_name", "acme"):
+            self.replace(look.si())
+
+    result = dispatch.delay()
+    run_all()
+    assert result.get() == {"_schema_name": "acme", "language": "de"}
+
+
+def test_later_tasks_inherit_the_schema_of_the_task_before_them(app, db):
+    look = app.task(name="look", bind=True)(lambda self: self.request.headers)
+    result = (look.si() | look.si().set(headers={"own": 1})).apply_async(headers={"_schema_name": "acme"})
+    run_all()
+    assert result.get() == {"_schema_name": "acme", "own": 1}
+
+
+def test_each_run_has_its_own_schema_to_go_back_to(echo):
+    echo.push_request()
+    assert not hasattr(echo, "_old_schema")
+    echo._old_schema = "acme"
+    echo.push_request()
+    echo._old_schema = "public"
+    echo.pop_request()
+    assert echo._old_schema == "acme"
+    echo.pop_request()
+
+
+def test_a_check_reports_adopted_tasks_whose_module_uses_more_of_celery(app, celery, monkeypatch):
+    library = ModuleType("library.tasks")
+    monkeypatch.setitem(sys.modules, library.__name__, library)
+    exec("def work(): ...", vars(library))
+    app.task(library.work)
+    library.logger, library.states = type("Logger", (), {"__module__": "celery.utils.log"}), ModuleType("celery.states")
+    assert found() == []
+    library.Limit = type("SoftTimeLimitExceeded", (Exception,), {"__module__": "billiard.exceptions"})
+    library.current_task = type("Proxy", (), {"__module__": "celery.local"})()
+    library.exceptions = ModuleType("celery.exceptions")
+    [message] = check_celery()
+    assert message.id == "dhara.W109"
+    assert "library.tasks" in message.msg
+    assert message.msg.endswith(": Limit, current_task, exceptions.")
+
+
 def test_get_of_a_finished_task_ignores_the_invalid_timeout_from_celery_progress(echo, db):
     result = echo.delay(1)
     run_all()
@@ -163,6 +214,8 @@ def test_the_boot_step_of_django_structlog_runs(app):
     assert found() == ["W107"]
     _relay._on_process_started()
     started.assert_called_once()
+    _relay._on_worker_started("one", processes=2)  # the worker sends the signals about killed and expired tasks
+    assert started.call_count == 2
 
 
 @pytest.mark.parametrize(("version", "reports"), [("3.1.0", True), ("2.20.0", True), ("2.9.0", False)])

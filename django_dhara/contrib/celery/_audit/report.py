@@ -24,7 +24,7 @@ CHECKED = "# dhara: checked"
 _RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *hooks.RULES, *pickled.RULES, *versions.RULES, *workers.RULES)
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
-    "A rollback also undoes revoke().",
+    "A rollback also undoes revoke(). For a waiting task, task_revoked is sent in the caller's process.",
     "A task whose process is killed, as at a hard time limit, sends task_failure but not task_postrun.",
     (
         "All tasks of a flow are enqueued at once, so routers, an overridden apply_async(), task_revoked and "

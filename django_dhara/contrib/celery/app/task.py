@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from django_dhara.contrib.celery import (
     _running,
     _sending,
     _state,
+    _tenants,
     _values,
     result,
     states,
@@ -225,6 +227,15 @@ class Task:
         current_request = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
         return current_request if current_request is not None else vars(self).setdefault("_default_request", Context())
 
+    @property
+    def _old_schema(self) -> Any:
+        """tenant-schemas-celery keeps here the schema to go back to after a run. Threads must not share it."""
+        return self.request.old_schema  # type: ignore[attr-defined]  # the library expects an AttributeError
+
+    @_old_schema.setter
+    def _old_schema(self, schema: Any) -> None:
+        self.request.update(old_schema=schema)
+
     def push_request(self, *values: Any, **named: Any) -> None:
         request = Context(vars(self.request) | dict(*values, **named))
         _state.calls.set((*_state.calls.get(), (self, request)))
@@ -283,7 +294,8 @@ class Task:
         else:
             # Don't enqueue the replacement until the run has ended. If it were enqueued here, raising `Ignore` would
             # roll it back along with any open transaction.
-            self.request.replaced_by = sig
+            enqueue = partial(_running.enqueue_replacement, self.request, sig, _tenants.get_active_schema(self))
+            self.request.replaced_by = partial(copy_context().run, enqueue)
         raise Ignore(f"Replaced by {sig!r}.")
 
     @map_keywords(request=None, traceback=None)

@@ -7,7 +7,7 @@ from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from django_dhara.contrib.celery import _loading, _options, _sending, _state
+from django_dhara.contrib.celery import _loading, _options, _sending, _state, _tenants
 from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
@@ -207,7 +207,8 @@ class Signature(dict[str, Any]):
         if not place.is_required:
             return _sending.enqueue_step(self.task, place, self.apply_async)
         place = replace(place, inputs=()) if self.immutable else place
-        result = _sending.enqueue_step(self.task, _sending.FlowPosition(), lambda: self.apply_async(dhara_place=place))
+        options = _tenants.options_for(place.schema, self.options) | {"dhara_place": place}
+        result = _sending.enqueue_step(self.task, _sending.FlowPosition(), lambda: self.apply_async(**options))
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
             raise NotSupported(
                 f"{self.task} would run out of order, because its apply_async() drops options. "

@@ -6,7 +6,7 @@ import signal
 from contextlib import suppress
 
 import structlog
-from celery import chain
+from celery import chain, group
 from celery_once import AlreadyQueued
 from celery_progress.views import get_progress
 from django.db import connection, transaction
@@ -33,6 +33,28 @@ def tenants():
     assert steps.get(TIMEOUT) == [["acme"], "acme"]
     assert mapped.get(TIMEOUT) == [[1, "acme"]]
     assert tasks.schema.delay().get(TIMEOUT) == ["public"]
+
+
+def tenants_of_later_tasks():
+    first, acme = tasks.schema.s(), {"_schema_name": "acme"}
+    flows = [
+        (first | first).apply_async(headers=acme),
+        (first.clone().set(headers=acme) | first).delay(),
+        tasks.dispatch.delay("acme", first | first),
+    ]
+    assert (found := [each.get(TIMEOUT) for each in flows]) == [[["acme"], "acme"]] * 3, found
+    assert tasks.dispatch.delay("acme", group(first, first)).get(TIMEOUT) == [["acme"]] * 2
+    callback = tasks.schema.s()
+    linked = callback.freeze()
+    first.apply_async(headers=acme, link=callback)
+    assert linked.get(TIMEOUT) == [["acme"], "acme"]
+    own = first.clone().set(headers={"_schema_name": "public"})
+    assert (first | own | first).apply_async(headers=acme).get(TIMEOUT) == [[["acme"], "public"], "public"]
+
+
+def tenants_on_threads():
+    results = [tasks.schema_after_apply.apply_async(headers={"_schema_name": name}) for name in ("acme", "public")]
+    assert (found := [each.get(TIMEOUT) for each in results]) == [["acme"], ["public"]], found
 
 
 def is_accepted(task, number, **options):

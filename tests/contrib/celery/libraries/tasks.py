@@ -1,10 +1,13 @@
+import threading
+
 import structlog
-from celery import shared_task
+from celery import shared_task, signature
 from celery_once import QueueOnce
 from celery_progress.backend import ProgressRecorder
 from celery_singleton import Singleton
 from django.db import connection
 from django_guid import get_guid
+from django_tenants.utils import schema_context
 from tenant_schemas_celery.task import TenantTask
 
 
@@ -41,6 +44,26 @@ def schema_of_retry(self, first):
 @shared_task(bind=True)
 def schema_of_replacement(self):
     return self.replace(schema.s())
+
+
+@shared_task(bind=True)
+def dispatch(self, name, replacement):
+    with schema_context(name):
+        return self.replace(signature(replacement))
+
+
+_both_inside = threading.Barrier(2)
+
+
+@shared_task
+def meet():
+    _both_inside.wait(30)
+
+
+@shared_task
+def schema_after_apply():
+    meet.apply().get()
+    return schema()
 
 
 @shared_task
