@@ -30,6 +30,7 @@ from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import call_while_handling, calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 from django_dhara.steps.running.steps import FOREVER
+from django_dhara.telemetry import tracing
 
 Call = Callable[[], Any]
 
@@ -137,9 +138,11 @@ def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | 
 
 def _call_with_log_fields(call: Call, run: Run, outcome: Outcome, state: State) -> None:
     token = signals.current_log_fields.set(run_log_fields(run, outcome, state))
+    scope_token = tracing.error_scope.set(run.error_scope)
     try:
         call()
     finally:
+        tracing.error_scope.reset(scope_token)
         signals.current_log_fields.reset(token)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
 from django_dhara.encoding.payload import OWN_KEYS, TRACE_KEY
@@ -60,6 +61,8 @@ def use(new: Tracer | None) -> None:
 
 #: Wraps each run in a scope of its own, for an error tracker such as `contrib.sentry`.
 isolator: Callable[[Run], AbstractContextManager[object]] | None = None
+#: The `Run.error_scope` of the run for which a signal is currently being sent.
+error_scope: ContextVar[Any] = ContextVar("dhara_error_scope", default=None)
 
 
 def isolate_with(new: Callable[[Run], AbstractContextManager[object]] | None) -> None:

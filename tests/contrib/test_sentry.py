@@ -107,16 +107,23 @@ def report():
 
 
 @pytest.mark.parametrize("function", [identifying, aidentify])
-def test_the_user_tags_and_breadcrumbs_of_a_run_reach_only_its_own_event(db, events, function):
+def test_the_user_tags_and_breadcrumbs_of_a_run_reach_no_other_event(db, events, function):
     function.enqueue("alice")
     function.using(max_attempts=1).enqueue("bob", fails=True)
     report.enqueue()
     run_all()
     failure, _ = events
     assert (failure["user"], failure["tags"]["shop"]) == ({"id": "bob"}, "bob")
-    assert "bob" in [each.get("message") for each in failure["breadcrumbs"]["values"]]
+    assert places("bob", failure.get("breadcrumbs")) == []  # it could be an argument
     first, second = ([event.get(part) for part in ("user", "tags", "breadcrumbs")] for event in events)
     assert places("alice", [first, second]) == places("bob", second) == []
+
+
+def test_the_breadcrumbs_of_a_failed_run_are_sent_with_sentry_arguments(db, events_with_arguments):
+    identifying.using(max_attempts=1).enqueue("bob", fails=True)
+    run_all()
+    [event] = events_with_arguments
+    assert "bob" in [each.get("message") for each in event["breadcrumbs"]["values"]]
 
 
 def test_a_failed_run_that_is_retried_sends_no_event(db, events):
@@ -138,7 +145,8 @@ def test_no_argument_leaves_the_process(db, events):
     run_all()
     [event] = events
     assert "the-secret" not in json.dumps(event), places("the-secret", event)
-    assert "INSERT INTO" in json.dumps(event["breadcrumbs"])  # the query that contained the secret was recorded
+    sentry_sdk.capture_message("later")
+    assert "INSERT INTO" in json.dumps(events[1]["breadcrumbs"])  # the query that contained the secret was recorded
 
 
 def test_task_arguments_are_removed_from_the_queries_in_other_events(db, events):

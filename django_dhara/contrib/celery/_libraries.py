@@ -59,8 +59,8 @@ def _check_adopted_modules() -> Iterator[CheckMessage]:
         module_globals = getattr(sys.modules.get(path), "__dict__", {})
         if names := sorted(name for name, value in module_globals.items() if _origin_of(value) in _CELERY_ONLY_MODULES):
             yield Warning(
-                f"The tasks of {path} run in django_dhara, but these names in it belong to Celery, which neither "
-                f"raises their exceptions nor knows their results: {', '.join(names)}.",
+                f"The tasks of {path} run in django_dhara, but the module uses parts of Celery that do not work "
+                f"with such tasks: {', '.join(names)}.",
                 hint=f"In your own code, import them from django_dhara.contrib.celery. {_STAND_IN_ALTERNATIVE}",
                 id="dhara.W109",
             )

@@ -257,13 +257,13 @@ def _remaining_delay(retry: Retry) -> float:
     return max(_options.to_timedelta(retry.when or 0, "countdown").total_seconds() - elapsed, 0)
 
 
-def enqueue_replacement(request: Context, replacement: Signature, schema: str | None) -> dict[str, Any]:
+def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
     """Enqueue the tasks that replace the current task.
 
     Return a marker that contains their ids. The marker is stored as the result of the current task.
     """
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    result = enqueue_whole(replacement, replace(_successor_position(request, **attributes), schema=schema))
+    result = enqueue_whole(replacement, _successor_position(request, **attributes))
     if was_dropped(result):
         raise Cancel("Another call holds the lock of the replacement.")
     return _replacement_marker(result)

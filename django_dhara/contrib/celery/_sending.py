@@ -110,14 +110,13 @@ class FlowPosition:
         """Return the position of the next step. `result` is the result of enqueuing the step at this position."""
         parent = previous_result = native_result_of(result)
         after = to_after(previous_result) if previous_result else self.after
-        attributes, schema = dict(self.attributes), self.schema
+        attributes = dict(self.attributes)
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
             parent_id = _metadata.get_celery_id(parent)
-            request = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST)
-            attributes |= {"parent_id": parent_id, "root_id": request.get("root_id") or parent_id}
-            schema = request.get("headers", {}).get(_tenants.HEADER)
+            root_id = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST).get("root_id")
+            attributes |= {"parent_id": parent_id, "root_id": root_id or parent_id}
         header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self,
@@ -126,8 +125,15 @@ class FlowPosition:
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
-            schema=schema,
+            schema=_schema_of_last_call(result) or self.schema,
         )
+
+
+def _schema_of_last_call(result: Any) -> str | None:
+    """Ask the call and not its row, because the row of a duplicate can belong to another tenant."""
+    while isinstance(result, GroupResult) and result.results:
+        result = result.results[-1]
+    return result.schema if isinstance(result, AsyncResult) else None
 
 
 #: The step of a flow that is being enqueued: the task's name, its position, and the results of the calls so far.
@@ -222,6 +228,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
+    result.schema = (options.get("headers") or {}).get(_tenants.HEADER)
     _get_step(task)[1].append(result)
     if message and not is_deferred:
         message.send_after(result.id)

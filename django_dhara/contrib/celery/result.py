@@ -53,6 +53,8 @@ class AsyncResult:
     is_placed = False
     #: True if a library has dropped the call, and has returned the result of the task that holds its lock.
     is_duplicate = False
+    #: The schema of the tenant for which the call was made; see `_tenants`.
+    schema: str | None = None
     #: True if the task was enqueued with `ignore_result`. The result is stored anyway.
     ignored = False
 

@@ -9,13 +9,12 @@ Each run has its own scope, so the user, tags and breadcrumbs that a function se
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
-from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
+from sentry_sdk.scope import add_global_event_processor, use_isolation_scope
 from sentry_sdk.types import Event, Hint
 
 from django_dhara import signals
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
 
 #: The `dispatch_uid` of the receivers, so that each is connected only once.
 _UID = "django_dhara.contrib.sentry"
-#: The scopes of the latest runs that raised an exception, by task id and attempt. Another thread sends their events.
-_failed_scopes: deque[tuple[object, Scope]] = deque(maxlen=100)
 
 
 def install() -> None:
@@ -52,7 +49,9 @@ def _isolate_run(run: Run) -> Iterator[None]:
     with sentry_sdk.isolation_scope() as scope:
         yield
     if run.exception is not None:
-        _failed_scopes.append(((run.claim.id, run.claim.attempt), scope))
+        if not arguments.may_send_arguments(sentry_sdk.get_client().options):
+            scope.clear_breadcrumbs()  # they can quote the arguments, as in a log line or a Redis key
+        run.error_scope = scope
 
 
 def _filter_event(event: Event, hint: Hint) -> Event | None:
@@ -88,7 +87,7 @@ def _send_event(result: Any, level: str) -> None:
     log_fields, function = signals.current_log_fields.get(), result.task.module_path
     last_error = result.errors[-1] if result.errors else None
     class_path = last_error.exception_class_path if last_error else "unknown"
-    run_scope = dict(_failed_scopes.copy()).get((log_fields.get("task_id"), log_fields.get("attempt")))
+    run_scope = tracing.error_scope.get()
     with use_isolation_scope(run_scope) if run_scope else nullcontext(), sentry_sdk.new_scope() as scope:
         scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")

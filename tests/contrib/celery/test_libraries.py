@@ -15,6 +15,7 @@ from django.urls import include, path
 from django.utils import translation
 from django.views import View
 
+from django_dhara import Unique
 from django_dhara.contrib import celery as ours
 from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, bootsteps, shared_task, signals
 from django_dhara.contrib.celery._checks import check_celery
@@ -144,18 +145,22 @@ def test_a_run_enqueues_its_successor_before_receivers_leave_its_tenant(app, db,
 
 
 def test_a_replacement_is_sent_with_the_context_and_the_schema_of_its_call(app, db, monkeypatch):
-    monkeypatch.setattr(connections["default"], "schema_name", "public", raising=False)
-    signals.before_task_publish.connect(lambda headers, **named: headers.update(language=translation.get_language()))
+    connection = connections["default"]
+    monkeypatch.setattr(connection, "tenant", "public", raising=False)
+    monkeypatch.setattr(connection, "set_tenant", lambda tenant: setattr(connection, "tenant", tenant), raising=False)
+    signals.before_task_publish.connect(
+        lambda headers, **named: headers.update(language=translation.get_language(), tenant=connection.tenant)
+    )
     look = app.task(name="look", bind=True)(lambda self: self.request.headers)
 
-    @app.task(name="dispatch", bind=True, tenant_databases=None)
+    @app.task(name="dispatch", bind=True)
     def dispatch(self):
-        with translation.override("de"), mock.patch.object(connections["default"], "schema_name", "acme"):
+        with translation.override("de"), mock.patch.object(connection, "tenant", "acme"):
             self.replace(look.si())
 
     result = dispatch.delay()
     run_all()
-    assert result.get() == {"_schema_name": "acme", "language": "de"}
+    assert (result.get(), connection.tenant) == ({"tenant": "acme", "language": "de"}, "public")
 
 
 def test_later_tasks_inherit_the_schema_of_the_task_before_them(app, db):
@@ -163,6 +168,14 @@ def test_later_tasks_inherit_the_schema_of_the_task_before_them(app, db):
     result = (look.si() | look.si().set(headers={"own": 1})).apply_async(headers={"_schema_name": "acme"})
     run_all()
     assert result.get() == {"_schema_name": "acme", "own": 1}
+
+
+def test_a_later_task_does_not_inherit_the_schema_of_another_tenants_equal_task(app, db):
+    shared = app.task(name="shared", dhara={"unique": Unique()})(lambda: None)
+    look = app.task(name="look", bind=True)(lambda self: self.request.headers["_schema_name"])
+    results = [(shared.si() | look.si()).apply_async(headers={"_schema_name": name}) for name in ("acme", "beta")]
+    assert len(run_all()) == 3
+    assert [each.get() for each in results] == ["acme", "beta"]
 
 
 def test_each_run_has_its_own_schema_to_go_back_to(echo):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextvars import copy_context
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -294,8 +293,7 @@ class Task:
         else:
             # Don't enqueue the replacement until the run has ended. If it were enqueued here, raising `Ignore` would
             # roll it back along with any open transaction.
-            enqueue = partial(_running.enqueue_replacement, self.request, sig, _tenants.get_active_schema(self))
-            self.request.replaced_by = partial(copy_context().run, enqueue)
+            self.request.replaced_by = _tenants.bind_context(partial(_running.enqueue_replacement, self.request, sig))
         raise Ignore(f"Replaced by {sig!r}.")
 
     @map_keywords(request=None, traceback=None)
