@@ -29,7 +29,7 @@ OWN_NAMES = """
     _test _tests _text _wait_seconds
     __getattr__= __signature__= _app= _source= cancel_coroutine= celery_keywords= on_add= on_connect= row_task= run=
     __class__= __wrapped__= celery_remedy= dhara_expected_errors= dhara_is_permitted= model_admin= shared_task=
-    replaced_by= throttle=
+    throttle=
 """
 #: Files whose calls of `setattr()` only store data, or change the package's own classes.
 OWN_SETATTR = """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import operator
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
@@ -61,8 +61,9 @@ class Context:
     own_max_retries: int | None = None
     #: How often the task object has been called during this run.
     direct_calls = 0
-    #: Enqueues the replacement, in the context in which `replace()` was called.
-    replaced_by: Callable[[], Any] | None = None
+    replaced_by: Any = None
+    #: Calls a function in the context of the last `retry()` or `replace()`, where Celery would have sent the call.
+    call_in_context: Any = staticmethod(operator.call)
 
     __getattr__ = missing_attribute
 

@@ -30,6 +30,7 @@ from django_dhara.contrib.celery import (
     _sending,
     _state,
     _status,
+    _tenants,
     _values,
     signals,
     states,
@@ -41,6 +42,7 @@ from django_dhara.contrib.celery.canvas._flows import was_dropped
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
+from django_dhara.database import sql
 from django_dhara.encoding import payload, typed
 from django_dhara.errors import Cancel, ChildDied, PayloadError, Snooze, TaskTimeout
 from django_dhara.retry import MAX_DELAY
@@ -63,6 +65,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
+    _tenants.follow_previous_task(request, metadata)
     _publishing.publish_before_run(task, request, context)
 
     original = request.retries, deepcopy(request.headers)
@@ -77,15 +80,27 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
         return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
+        _tenants.note_final_schema(context, metadata)
         _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
-            return _outcome(task, request, state, value, get_arguments)
+            outcome = _outcome(task, request, state, value, get_arguments)
         except Exception as error:
             if not isinstance(error, (Cancel, Snooze)) and (note := _status.build_error_note(error)):
                 _notes.save_note(context, **note)
             raise
+        _store_note_of_atomic_run(context)
+        return outcome
 
     return _run_with_signals(task, request, finish)
+
+
+def _store_note_of_atomic_run(context: RunContext) -> None:
+    """An atomic run completes its task itself, and so does not wait for the worker to store its progress."""
+    run = _notes.get_run(context)
+    if run.is_atomic and run.last_progress is not None and _lookup.uses_database():
+        from django_dhara import lifecycle  # imported here because the package loads models
+
+        lifecycle.store_reports(sql.on(run.options.database), [lifecycle.Report(*run.key, run.last_progress, None)])
 
 
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
@@ -166,9 +181,9 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if (request.next_tries or request.replaced_by is not None) and request.dhara and request.dhara.canceled:
         raise Cancel("The task was canceled before it could be retried or replaced.")
     if request.replaced_by is not None:
-        return request.replaced_by()
+        return request.call_in_context(partial(enqueue_replacement, request, request.replaced_by))
     if request.next_tries or state == states.RETRY:
-        return _retry(task, request, request.next_tries or [value], get_arguments())
+        return request.call_in_context(partial(_retry, task, request, request.next_tries or [value], get_arguments()))
     if state == states.SUCCESS:
         return value
     if isinstance(value, Ignore):

@@ -100,6 +100,8 @@ class FlowPosition:
     needs_lock: bool = False
     #: The schema in which the call runs, unless it names another; see `_tenants`.
     schema: str | None = None
+    #: The id of the row from whose run the call takes over that schema.
+    schema_source: str | None = None
 
     @property
     def is_required(self) -> bool:
@@ -126,6 +128,7 @@ class FlowPosition:
             attributes=attributes,
             header=header,
             schema=_schema_of_last_call(result) or self.schema,
+            schema_source=parent.id if parent and not parent.duplicate else None,
         )
 
 
@@ -228,7 +231,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
-    result.schema = (options.get("headers") or {}).get(_tenants.HEADER)
+    result.schema = _tenants.get_schema(options)
     _get_step(task)[1].append(result)
     if message and not is_deferred:
         message.send_after(result.id)
@@ -356,6 +359,8 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
     flow: dict[str, Any] = {"role": position.role, "retry_of": position.retry_of, "needs_lock": position.needs_lock}
     flow |= position.followers
+    if position.schema and position.schema == _tenants.get_schema(options):
+        flow["schema_source"] = position.schema_source
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = (
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()

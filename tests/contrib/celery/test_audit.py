@@ -322,9 +322,6 @@ shared_task(base=Base, log=None)(lambda: 1)
     app.control.revoke(other, terminate=True, signal="SIGINT")  # W143
     AsyncResult(other).revoke()  # W143
     other.revoke(terminate=True)  # W147
-    other.set_tenant(1)  # W143
-    with other.schema_context(1):
-        self.replace(add.s())  # W143
     app.send_task("elsewhere")  # W146
     app.send_task("audited.add")
     minute = str(random.randint(0, 59))

@@ -144,19 +144,21 @@ def test_a_run_enqueues_its_successor_before_receivers_leave_its_tenant(app, db,
     assert heard[:2] == ["before_task_publish", "task_postrun"]
 
 
-def test_a_replacement_is_sent_with_the_context_and_the_schema_of_its_call(app, db, monkeypatch):
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_successor_is_sent_with_the_context_and_the_tenant_of_its_call(app, db, monkeypatch, is_retry):
     connection = connections["default"]
     monkeypatch.setattr(connection, "tenant", "public", raising=False)
     monkeypatch.setattr(connection, "set_tenant", lambda tenant: setattr(connection, "tenant", tenant), raising=False)
     signals.before_task_publish.connect(
         lambda headers, **named: headers.update(language=translation.get_language(), tenant=connection.tenant)
     )
-    look = app.task(name="look", bind=True)(lambda self: self.request.headers)
 
     @app.task(name="dispatch", bind=True)
-    def dispatch(self):
+    def dispatch(self, is_first=True):
+        if not is_first:
+            return self.request.headers
         with translation.override("de"), mock.patch.object(connection, "tenant", "acme"):
-            self.replace(look.si())
+            return self.retry([False], countdown=0) if is_retry else self.replace(self.si(False))
 
     result = dispatch.delay()
     run_all()
@@ -168,6 +170,18 @@ def test_later_tasks_inherit_the_schema_of_the_task_before_them(app, db):
     result = (look.si() | look.si().set(headers={"own": 1})).apply_async(headers={"_schema_name": "acme"})
     run_all()
     assert result.get() == {"_schema_name": "acme", "own": 1}
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_later_tasks_follow_a_task_that_ends_in_another_schema(app, db, monkeypatch, is_atomic):
+    connection = connections["default"]
+    monkeypatch.setattr(connection, "schema_name", "public", raising=False)
+    signals.task_prerun.connect(lambda task, **named: setattr(connection, "schema_name", task.request._schema_name))
+    switch = app.task(name="switch", dhara={"atomic": is_atomic})(lambda: setattr(connection, "schema_name", "beta"))
+    look = app.task(name="look")(lambda: connection.schema_name)
+    result = (switch.si() | look.si() | look.si()).apply_async(headers={"_schema_name": "acme"})
+    run_all()
+    assert (result.parent.get(), result.get()) == ("beta", "beta")
 
 
 def test_a_later_task_does_not_inherit_the_schema_of_another_tenants_equal_task(app, db):

@@ -435,16 +435,6 @@ def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Fi
             yield Finding("W147", f"All threads of a worker share {ast.unparse(node)}.", remedy)
 
 
-def check_tenant(module: Module, node: ast.Call) -> Iterator[Finding]:
-    switches = method_of(node) in ("set_schema", "set_schema_to_public", "set_tenant")
-    if method_of(node) == "replace" and is_a(module.owner(node), Task):
-        managers = (item.context_expr for each in module.ancestors(node) for item in getattr(each, "items", ()))
-        switches = any(method_of(each) in ("schema_context", "tenant_context") for each in managers)
-    if switches and _is_in_task(module, node):
-        difference = "The next task of a chain, or a callback, does not get this schema. In Celery it does."
-        yield Finding("W143", difference, "If a task follows, give it the header '_schema_name'.")
-
-
 def check_lasting_setup(module: Module, node: ast.Call) -> Iterator[Finding]:
     called, parent = module.value(node.func), module.parent(node)
     is_assigned = isinstance(getattr(parent, "ctx", None), ast.Store)
@@ -521,6 +511,5 @@ RULES = (
     (ast.ExceptHandler, check_soft_limit),
     (ast.ExceptHandler, check_exit),
     (ast.Attribute | ast.Call, check_threads),
-    (ast.Call, check_tenant),
     (ast.Call, check_lasting_setup),
 )

@@ -272,6 +272,8 @@ class Task:
         when = countdown or eta or (self.default_retry_delay if countdown is None else countdown)
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
+        if request.dhara is not None and request.replaced_by is None:
+            request.update(call_in_context=_tenants.capture_context())
         if throw:
             raise retry
         return retry
@@ -293,7 +295,7 @@ class Task:
         else:
             # Don't enqueue the replacement until the run has ended. If it were enqueued here, raising `Ignore` would
             # roll it back along with any open transaction.
-            self.request.replaced_by = _tenants.bind_context(partial(_running.enqueue_replacement, self.request, sig))
+            self.request.update(replaced_by=sig, call_in_context=_tenants.capture_context())
         raise Ignore(f"Replaced by {sig!r}.")
 
     @map_keywords(request=None, traceback=None)

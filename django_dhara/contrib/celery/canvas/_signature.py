@@ -207,7 +207,10 @@ class Signature(dict[str, Any]):
         if not place.is_required:
             return _sending.enqueue_step(self.task, place, self.apply_async)
         place = replace(place, inputs=()) if self.immutable else place
-        options = _tenants.options_for(place.schema, self.options) | {"dhara_place": place}
+        place = replace(place, schema=None) if _tenants.get_schema(self.options) else place
+        options: dict[str, Any] = {"dhara_place": place}
+        if place.schema:
+            options["headers"] = {**(self.options.get("headers") or {}), _tenants.HEADER: place.schema}
         result = _sending.enqueue_step(self.task, _sending.FlowPosition(), lambda: self.apply_async(**options))
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
             raise NotSupported(

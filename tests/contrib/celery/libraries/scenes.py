@@ -52,6 +52,20 @@ def tenants_of_later_tasks():
     assert (first | own | first).apply_async(headers=acme).get(TIMEOUT) == [[["acme"], "public"], "public"]
 
 
+def tenants_that_change_in_a_flow():
+    last = tasks.schema.si()
+    starts = [
+        tasks.dispatch.si("acme", last),
+        tasks.dispatch.si("acme", group(last, last)),
+        tasks.retry_in.si("acme"),
+        tasks.switch_to.si("acme"),
+        group(tasks.switch_to.si("acme"), tasks.switch_to.si("acme")),
+    ]
+    flows = [(start | last | last).delay() for start in starts]
+    assert (found := [each.get(TIMEOUT) for each in flows]) == [["acme"]] * len(starts), found
+    assert (starts[0] | last.clone().set(headers={"_schema_name": "public"})).delay().get(TIMEOUT) == ["public"]
+
+
 def tenants_on_threads():
     results = [tasks.schema_after_apply.apply_async(headers={"_schema_name": name}) for name in ("acme", "public")]
     assert (found := [each.get(TIMEOUT) for each in results]) == [["acme"], ["public"]], found

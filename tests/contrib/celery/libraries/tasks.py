@@ -52,6 +52,19 @@ def dispatch(self, name, replacement):
         return self.replace(signature(replacement))
 
 
+@shared_task(bind=True)
+def retry_in(self, name):
+    if not self.request.retries:
+        with schema_context(name):
+            raise self.retry(headers={"moved": True}, countdown=0)
+    return schema()
+
+
+@shared_task
+def switch_to(name):
+    connection.set_schema(name)
+
+
 _both_inside = threading.Barrier(2)
 
 
