@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -133,7 +134,7 @@ def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:
     if _lookup.uses_database():
         rows = _lookup.task_queryset().filter(id__in=ids).order_by("id").values_list("id", "metadata")
         return {id_: metadata or {} for id_, metadata in rows}
-    return {id_: _metadata.get_metadata(_lookup.memory_store().find(id_).result) for id_ in sorted(ids)}
+    return {id_: json.loads(_lookup.memory_store().find(id_).claim.metadata or "{}") for id_ in sorted(ids)}
 
 
 def _link_queryset() -> Any:

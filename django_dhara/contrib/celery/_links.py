@@ -24,6 +24,7 @@ from django_dhara.contrib.celery import (
     _sending,
     _state,
     _status,
+    _tenants,
 )
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._request import Context, ExceptionInfo
@@ -58,7 +59,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
         row, position = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
         for errback in errbacks:
             relay = _loading.task_named(ERRBACK).si(errback, row.id)
-            relay.set(queue=row.task.queue_name, headers=options.get("headers"))
+            headers = _options.without_keys(options.get("headers") or {}, _tenants.HEADER)  # the position has it
+            relay.set(queue=row.task.queue_name, headers=headers or None)
             relay.enqueue(replace(position, after=to_after([row, *header]), when="dead"))
     return result
 

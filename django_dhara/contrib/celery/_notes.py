@@ -1,8 +1,7 @@
 """Stores run details that have no database column: a "note".
 
-A note has the key order of the result, the `args` of the exception, whether `task_failure` was sent, and a changed
-tenant. It is added to the run's progress data, which the worker saves just before it saves the outcome. Most runs do
-not need a note.
+A note has the key order of the result, the `args` of the exception, and whether `task_failure` was sent. It is added to
+the run's progress data, which the worker saves just before it saves the outcome. Most runs do not need a note.
 """
 
 from __future__ import annotations

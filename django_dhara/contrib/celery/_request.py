@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
@@ -62,8 +61,10 @@ class Context:
     #: How often the task object has been called during this run.
     direct_calls = 0
     replaced_by: Any = None
-    #: Calls a function in the context of the last `retry()` or `replace()`, where Celery would have sent the call.
-    call_in_context: Any = staticmethod(operator.call)
+    #: Calls a function in the context of `replace()`; see `_tenants.capture_context`.
+    call_in_context: Any = None
+    #: With tenant-schemas-celery, the schema in which the function has ended.
+    final_schema: str | None = None
 
     __getattr__ = missing_attribute
 

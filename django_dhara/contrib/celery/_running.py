@@ -42,7 +42,6 @@ from django_dhara.contrib.celery.canvas._flows import was_dropped
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.database import sql
 from django_dhara.encoding import payload, typed
 from django_dhara.errors import Cancel, ChildDied, PayloadError, Snooze, TaskTimeout
 from django_dhara.retry import MAX_DELAY
@@ -65,7 +64,6 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     is_typed = payload.NEEDS_NEWER_WORKER in _notes.get_run(context).claim.payload
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
-    _tenants.follow_previous_task(request, metadata)
     _publishing.publish_before_run(task, request, context)
 
     original = request.retries, deepcopy(request.headers)
@@ -80,27 +78,18 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
         return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
-        _tenants.note_final_schema(context, metadata)
+        is_kept = state == states.SUCCESS or (state == states.FAILURE and not _notes.get_run(context).is_atomic)
+        if is_kept and request.replaced_by is None:  # the failure of an atomic run rolls back its writes
+            _tenants.pass_on(request, request.final_schema)
         _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
-            outcome = _outcome(task, request, state, value, get_arguments)
+            return _outcome(task, request, state, value, get_arguments)
         except Exception as error:
             if not isinstance(error, (Cancel, Snooze)) and (note := _status.build_error_note(error)):
                 _notes.save_note(context, **note)
             raise
-        _store_note_of_atomic_run(context)
-        return outcome
 
     return _run_with_signals(task, request, finish)
-
-
-def _store_note_of_atomic_run(context: RunContext) -> None:
-    """An atomic run completes its task itself, and so does not wait for the worker to store its progress."""
-    run = _notes.get_run(context)
-    if run.is_atomic and run.last_progress is not None and _lookup.uses_database():
-        from django_dhara import lifecycle  # imported here because the package loads models
-
-        lifecycle.store_reports(sql.on(run.options.database), [lifecycle.Report(*run.key, run.last_progress, None)])
 
 
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
@@ -183,7 +172,7 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if request.replaced_by is not None:
         return request.call_in_context(partial(enqueue_replacement, request, request.replaced_by))
     if request.next_tries or state == states.RETRY:
-        return request.call_in_context(partial(_retry, task, request, request.next_tries or [value], get_arguments()))
+        return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
         return value
     if isinstance(value, Ignore):
@@ -230,10 +219,11 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     is_erased = task.native.erase  # metadata is never erased
     position = replace(_successor_position(request), retry_of=_status.describe_retry(cause, is_private=is_erased))
     with _lookup.get_backend().atomic():
-        for call, seconds in calls:
+        for retry, (call, seconds) in zip(retries, calls, strict=True):
             own_options = call.options | {"retries": request.retries + 1, "countdown": seconds}
             own_options["queue"] = own_options.get("queue") or options["queue"]
-            result = _send_retry(task, call, _options.given_options(options | own_options), position)
+            send = partial(_send_retry, task, call, _options.given_options(options | own_options), position)
+            result = retry.call_in_context(send)
     return _outcome_of_retry(result)
 
 
@@ -281,6 +271,7 @@ def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, A
     result = enqueue_whole(replacement, _successor_position(request, **attributes))
     if was_dropped(result):
         raise Cancel("Another call holds the lock of the replacement.")
+    _tenants.pass_on(request, _sending.schema_of_last_call(result))
     return _replacement_marker(result)
 
 
@@ -397,6 +388,9 @@ def _call_function(task: Task, request: Context) -> Any:
             timing: Any = {"eta" if isinstance(error.when, datetime) else "countdown": error.when}
             raise task.retry(exc=error.exc, throw=False, **timing) from error
         raise
+    finally:
+        if _tenants.HEADER in (request.headers or ()):  # the hooks may leave the schema
+            request.final_schema = _tenants.get_active_schema()
 
 
 def call_in_run(task: Task, args: Any, kwargs: Any) -> Any:

@@ -100,8 +100,8 @@ class FlowPosition:
     needs_lock: bool = False
     #: The schema in which the call runs, unless it names another; see `_tenants`.
     schema: str | None = None
-    #: The id of the row from whose run the call takes over that schema.
-    schema_source: str | None = None
+    #: False if the call waits for another caller's equal task, whose run must not change that schema.
+    follows_schema: bool = True
 
     @property
     def is_required(self) -> bool:
@@ -127,12 +127,12 @@ class FlowPosition:
             role=role if parent else self.role,
             attributes=attributes,
             header=header,
-            schema=_schema_of_last_call(result) or self.schema,
-            schema_source=parent.id if parent and not parent.duplicate else None,
+            schema=schema_of_last_call(result) or self.schema,
+            follows_schema=not parent.duplicate if parent else self.follows_schema,
         )
 
 
-def _schema_of_last_call(result: Any) -> str | None:
+def schema_of_last_call(result: Any) -> str | None:
     """Ask the call and not its row, because the row of a duplicate can belong to another tenant."""
     while isinstance(result, GroupResult) and result.results:
         result = result.results[-1]
@@ -359,8 +359,9 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
     flow: dict[str, Any] = {"role": position.role, "retry_of": position.retry_of, "needs_lock": position.needs_lock}
     flow |= position.followers
-    if position.schema and position.schema == _tenants.get_schema(options):
-        flow["schema_source"] = position.schema_source
+    if schema := _tenants.get_schema(options):
+        flow["inherits_schema"] = position.follows_schema and position.schema == schema
+        flow["passes_schema"] = position.continues is not None
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = (
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()

@@ -1,24 +1,26 @@
 """Passes on the schema of tenant-schemas-celery where the library cannot.
 
 The library gives each call the schema that is active when the call is sent. Celery sends a later step from the worker
-that ran the step before it, and a retry or a replacement from inside `retry()` or `replace()`. Here, a later step is
-enqueued in advance, with the schema of the call before it. It changes to another schema when it starts if that task, or
-its retry or replacement, has ended there.
+that ran the step before it. Here, a later step is enqueued in advance, with the schema of the call before it. A run
+that ends in another schema therefore writes that schema to the steps that wait for it, and they pass it on in turn.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from django_dhara.contrib.celery import _lookup, _metadata, _notes
+from django_dhara.contrib.celery import _graph, _lookup, _metadata
+from django_dhara.contrib.celery._metadata import FLOW, REQUEST
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery._request import Context
-    from django_dhara.run.context import Context as RunContext
 
 #: The header in which the library stores the name of the schema.
 HEADER = "_schema_name"
@@ -29,29 +31,40 @@ def get_schema(options: Mapping[str, Any]) -> str | None:
     return (options.get("headers") or {}).get(HEADER)
 
 
-def _get_stored_schema(metadata: Mapping[str, Any]) -> str | None:
-    return get_schema(_metadata.get_section(metadata, _metadata.REQUEST))
+def get_active_schema() -> str | None:
+    return getattr(connections[DEFAULT_DB_ALIAS], "schema_name", None)
 
 
-def follow_previous_task(request: Context, metadata: Mapping[str, Any]) -> None:
-    """Give a later step the schema in which the task before it has ended."""
-    source = _metadata.get_section(metadata, _metadata.FLOW).get("schema_source")
-    previous = _lookup.find_row(source) if source else None
-    for task in [*_lookup.iter_successors(previous, skip_pruned=True)][-1:] if previous else ():
-        if schema := _notes.get_note(task).get("schema") or _get_stored_schema(_metadata.get_metadata(task)):
-            request.update({HEADER: schema}, headers={**(request.headers or {}), HEADER: schema})
+def pass_on(request: Context, schema: str | None) -> None:
+    """Give this schema to the tasks that wait for the run, except those that were called with a schema of their own."""
+    context = request.dhara
+    assert context is not None
+    stored = get_schema(_metadata.get_section(context.metadata, REQUEST))
+    may_differ = context.lease > 1 or _metadata.get_section(context.metadata, FLOW).get("passes_schema")
+    if not (schema and stored and (schema != stored or may_differ)):
+        return
+    followers = _graph.find_followers(context.task_result.id, request.id, ("body", *_metadata.FOLLOWERS))
+    for id_, metadata in followers.items():
+        if metadata[FLOW].get("inherits_schema") and get_schema(metadata[REQUEST]) != schema:
+            attributes = metadata[REQUEST] | {"headers": metadata[REQUEST]["headers"] | {HEADER: schema}}
+            _store_metadata(id_, metadata | {REQUEST: attributes, FLOW: metadata[FLOW] | {"passes_schema": True}})
 
 
-def note_final_schema(context: RunContext, metadata: Mapping[str, Any]) -> None:
-    """Tell the next task if this run has ended in another schema than it was enqueued with."""
-    stored = _get_stored_schema(metadata)
-    if stored and (active := getattr(connections[DEFAULT_DB_ALIAS], "schema_name", stored)) != stored:
-        _notes.save_note(context, schema=active)
+def _store_metadata(task: UUID, metadata: dict[str, Any]) -> None:
+    if _lookup.uses_database():
+        _lookup.task_queryset().filter(id=task, attempted_at=None).update(metadata=metadata)
+    else:
+        entry = _lookup.memory_store().find(task)
+        entry.claim = replace(entry.claim, metadata=json.dumps(metadata))
 
 
 def capture_context() -> Callable[[Callable[[], Any]], Any]:
-    """Return a function that calls another one with the tenant and the context variables that are active now."""
-    context, tenant = copy_context(), getattr(connections[DEFAULT_DB_ALIAS], "tenant", None)
+    """Return a function that calls another one with the tenant and the context variables that are active now.
+
+    Celery sends a retry or a replacement from inside `retry()` or `replace()`. Here, it is sent when the run ends.
+    """
+    connection: Any = connections[DEFAULT_DB_ALIAS]
+    context, tenant = copy_context(), connection.tenant if hasattr(connection, "set_tenant") else None
     return lambda function: context.run(_call_as, tenant, function)
 
 

@@ -2,6 +2,7 @@
 
 import sys
 import weakref
+from functools import partial
 from importlib.util import module_from_spec
 from types import ModuleType, SimpleNamespace
 from unittest import mock
@@ -15,7 +16,7 @@ from django.urls import include, path
 from django.utils import translation
 from django.views import View
 
-from django_dhara import Unique
+from django_dhara import Snooze, Unique
 from django_dhara.contrib import celery as ours
 from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, bootsteps, shared_task, signals
 from django_dhara.contrib.celery._checks import check_celery
@@ -172,16 +173,47 @@ def test_later_tasks_inherit_the_schema_of_the_task_before_them(app, db):
     assert result.get() == {"_schema_name": "acme", "own": 1}
 
 
-@pytest.mark.parametrize("is_atomic", [False, True])
-def test_later_tasks_follow_a_task_that_ends_in_another_schema(app, db, monkeypatch, is_atomic):
-    connection = connections["default"]
+@pytest.fixture
+def schemas(app, either_backend, monkeypatch):
+    """Enters the schema of each task's header, as the library does. `look` records where it runs."""
+    connection, seen = connections["default"], []
     monkeypatch.setattr(connection, "schema_name", "public", raising=False)
     signals.task_prerun.connect(lambda task, **named: setattr(connection, "schema_name", task.request._schema_name))
-    switch = app.task(name="switch", dhara={"atomic": is_atomic})(lambda: setattr(connection, "schema_name", "beta"))
-    look = app.task(name="look")(lambda: connection.schema_name)
-    result = (switch.si() | look.si() | look.si()).apply_async(headers={"_schema_name": "acme"})
-    run_all()
-    assert (result.parent.get(), result.get()) == ("beta", "beta")
+    look = app.task(name="look")(lambda: seen.append(connection.schema_name)).si()
+    return SimpleNamespace(look=look, seen=seen, enter=partial(setattr, connection, "schema_name"))
+
+
+def run_in_acme(flow):
+    flow.apply_async(headers={"_schema_name": "acme"})
+    run_all(include_scheduled=True)
+
+
+@pytest.mark.parametrize("options", [{}, {"atomic": True}, {"erase": True}])
+def test_later_tasks_follow_a_task_that_ends_in_another_schema(app, schemas, options):
+    switch = app.task(name="switch", dhara=options)(lambda: schemas.enter("beta"))
+    run_in_acme(switch.si() | schemas.look | schemas.look | schemas.look.clone().set(headers={"_schema_name": "own"}))
+    assert schemas.seen == ["beta", "beta", "own"]
+
+
+def test_later_tasks_do_not_follow_a_hook_or_an_earlier_run(app, schemas):
+    steps = iter([("beta", Snooze(0)), ("acme", None)])
+
+    @app.task(name="tidy", after_return=lambda *args: schemas.enter("public"))
+    def tidy():
+        schema, error = next(steps)
+        schemas.enter(schema)
+        if error:
+            raise error
+
+    run_in_acme(tidy.si() | schemas.look)
+    assert schemas.seen == ["acme"]
+
+
+def test_an_errback_runs_in_the_schema_in_which_its_task_has_failed(app, schemas):
+    switch, fail = app.task(name="switch")(lambda: schemas.enter("beta")), app.task(name="fail")(lambda: 1 / 0)
+    errback = app.task(name="errback")(lambda request, error, traceback: schemas.look())
+    run_in_acme(switch.si() | fail.si().on_error(errback.s()))
+    assert schemas.seen == ["beta"]
 
 
 def test_a_later_task_does_not_inherit_the_schema_of_another_tenants_equal_task(app, db):

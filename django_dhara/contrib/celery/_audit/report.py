@@ -34,7 +34,7 @@ _GENERAL_DIFFERENCES = (
         "Errbacks run later, each in its own task: after on_failure(), in any order, and without the tenant, the "
         "language or other context of the failed run."
     ),
-    "Context that a task sets, such as a request id, reaches neither its later tasks nor a retry with equal arguments.",
+    "A request id or a language that a task sets reaches neither its later tasks nor a retry with equal arguments.",
     "Hooks and signals of a run are called before its outcome is stored, so AsyncResult does not show it yet.",
     "A retry with the same arguments and options skips apply_async(), routers and the publish signals.",
     "retry() and replace() take effect when the run ends. They are lost if it is stopped first, as at a time limit.",

@@ -272,8 +272,8 @@ class Task:
         when = countdown or eta or (self.default_retry_delay if countdown is None else countdown)
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
-        if request.dhara is not None and request.replaced_by is None:
-            request.update(call_in_context=_tenants.capture_context())
+        if request.dhara is not None:
+            retry.call_in_context = _tenants.capture_context()
         if throw:
             raise retry
         return retry
