@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.util import find_spec
-from types import FunctionType, ModuleType
+from pathlib import Path
 from typing import Any
 from weakref import ReferenceType
 
@@ -20,8 +22,10 @@ from django_dhara.contrib.celery.app import Celery
 _STAND_IN_HINT = "Call stand_in_for_celery() at the top of the project's __init__.py"
 _STAND_IN_ALTERNATIVE = "Alternatively, call stand_in_for_celery() at the top of the project's __init__.py."
 _PING_CHECK_PATH = "health_check.contrib.celery.Ping"
-#: The parts of Celery that do not work with adopted tasks. `celery.local` has `current_app` and `current_task`.
-_CELERY_ONLY_MODULES = {"billiard.exceptions", "celery.canvas", "celery.exceptions", "celery.local", "celery.result"}
+#: The parts of Celery that do not work with adopted tasks.
+_CELERY_ONLY_RE = re.compile(
+    r"(billiard\.exceptions|celery\.(canvas|chain|chord|current_app|current_task|exceptions|group|result|signature))\b"
+)
 
 
 def check_libraries() -> Iterator[CheckMessage]:
@@ -30,7 +34,7 @@ def check_libraries() -> Iterator[CheckMessage]:
         if celery is not None:
             yield from _check_unmigrated_tasks(celery.current_app)
             yield from _check_unmigrated_receivers()
-            yield from _check_adopted_modules()
+            yield from _check_adopted_libraries()
         yield from _check_celery_clients()
     yield from _check_unused_tables()
     yield from _check_sentry()
@@ -54,24 +58,30 @@ def _check_unmigrated_tasks(celery_app: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _check_adopted_modules() -> Iterator[CheckMessage]:
-    for path in sorted({task.__module__ for task in _state.declared.tasks.values()}):
-        module_globals = getattr(sys.modules.get(path), "__dict__", {})
-        if names := sorted(name for name, value in module_globals.items() if _origin_of(value) in _CELERY_ONLY_MODULES):
+def _check_adopted_libraries() -> Iterator[CheckMessage]:
+    """Read the imported modules of each library that has tasks. `_audit` reads the project's own code."""
+    packages = {task.__module__.partition(".")[0] for task in _state.declared.tasks.values()} - {"django_dhara"}
+    for name in sorted(name for name in [*sys.modules] if name.partition(".")[0] in packages):
+        file = Path(getattr(sys.modules[name], "__file__", None) or "")
+        is_installed = file.suffix == ".py" and not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
+        if is_installed and (paths := sorted(set(filter(_CELERY_ONLY_RE.match, _iter_used_paths(file))))):
             yield Warning(
-                f"The tasks of {path} run in django_dhara, but the module uses parts of Celery that do not work "
-                f"with such tasks: {', '.join(names)}.",
-                hint=f"In your own code, import them from django_dhara.contrib.celery. {_STAND_IN_ALTERNATIVE}",
+                f"{name} uses parts of Celery that do not work with adopted tasks: {', '.join(paths)}.",
+                hint=f"{_STAND_IN_HINT}, instead of adopt_shared_tasks().",
                 id="dhara.W109",
             )
 
 
-def _origin_of(value: Any) -> str:
-    """Return the name of the module that defines a value, without evaluating a lazy object."""
-    kind = type(value)
-    if kind is ModuleType:
-        return str(value.__name__)
-    return str((value if issubclass(kind, type | FunctionType) else kind).__module__)
+def _iter_used_paths(file: Path) -> Iterator[str]:
+    source = file.read_bytes() if file.is_file() else b""
+    for node in ast.walk(ast.parse(source)) if b"celery" in source or b"billiard" in source else ():
+        match node:
+            case ast.ImportFrom(module, names, 0):
+                yield from (f"{module}.{each.name}" for each in names)
+            case ast.Import(names):
+                yield from (each.name for each in names)
+            case ast.Attribute(ast.Name(owner), name):
+                yield f"{owner}.{name}"
 
 
 def _check_unmigrated_receivers() -> Iterator[CheckMessage]:

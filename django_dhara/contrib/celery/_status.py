@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from traceback import format_exception_only
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.access.redaction import is_redacting
@@ -12,7 +13,7 @@ from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _opt
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.encoding import payload
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
-from django_dhara.states import State
+from django_dhara.states import EXPIRED, State
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -74,7 +75,8 @@ def _status_of_row(source: TaskResult) -> Status:
         return Status(state, rebuild_exception(source), source.errors[-1].traceback, source)
     if cause := _retry_cause(source):
         path, args = cause
-        return Status(states.RETRY, _build_exception(path, [_values.decode(args)]) or TaskError(path), source=source)
+        error = _build_exception(path, [_values.decode(args)]) or TaskError(path)
+        return Status(states.RETRY, error, "".join(format_exception_only(error)), source)  # the frames were not stored
     return Status(states.PENDING, source=source)
 
 
@@ -84,7 +86,8 @@ def _retry_cause(source: TaskResult) -> Any:
 
 
 def revoked_status(source: TaskResult) -> Status:
-    return Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
+    reason = "expired" if source.reason == EXPIRED else source.reason or "revoked"
+    return Status(states.REVOKED, TaskRevokedError(reason), source=source)
 
 
 def _reported_status(source: TaskResult, default: str | None = None) -> Status | None:

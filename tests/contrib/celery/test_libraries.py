@@ -4,7 +4,7 @@ import sys
 import weakref
 from functools import partial
 from importlib.util import module_from_spec
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -216,6 +216,13 @@ def test_an_errback_runs_in_the_schema_in_which_its_task_has_failed(app, schemas
     assert schemas.seen == ["beta"]
 
 
+def test_an_errback_follows_the_replacement_of_its_task(app, schemas):
+    fail = app.task(name="fail")(lambda: 1 / 0).si().set(headers={"_schema_name": "beta"})
+    swap = app.task(name="swap", bind=True)(lambda self: self.replace(fail))
+    run_in_acme(swap.si().on_error(app.task(name="errback")(lambda request, error, traceback: schemas.look()).s()))
+    assert schemas.seen == ["beta"]
+
+
 def test_a_later_task_does_not_inherit_the_schema_of_another_tenants_equal_task(app, db):
     shared = app.task(name="shared", dhara={"unique": Unique()})(lambda: None)
     look = app.task(name="look", bind=True)(lambda self: self.request.headers["_schema_name"])
@@ -235,20 +242,39 @@ def test_each_run_has_its_own_schema_to_go_back_to(echo):
     echo.pop_request()
 
 
-def test_a_check_reports_adopted_tasks_whose_module_uses_more_of_celery(app, celery, monkeypatch):
-    library = ModuleType("library.tasks")
-    monkeypatch.setitem(sys.modules, library.__name__, library)
-    exec("def work(): ...", vars(library))
-    app.task(library.work)
-    library.logger, library.states = type("Logger", (), {"__module__": "celery.utils.log"}), ModuleType("celery.states")
-    assert found() == []
-    library.Limit = type("SoftTimeLimitExceeded", (Exception,), {"__module__": "billiard.exceptions"})
-    library.current_task = type("Proxy", (), {"__module__": "celery.local"})()
-    library.exceptions = ModuleType("celery.exceptions")
-    [message] = check_celery()
-    assert message.id == "dhara.W109"
-    assert "library.tasks" in message.msg
-    assert message.msg.endswith(": Limit, current_task, exceptions.")
+@pytest.mark.parametrize(
+    ("source", "path"),
+    [
+        ("from celery import shared_task, states\nfrom celery.utils.log import get_task_logger", None),
+        ("from .celery import chain", None),
+        ("import celery.exceptions", "celery.exceptions"),
+        ("import celery\ndef work(): return celery.current_task", "celery.current_task"),
+        ("def work():\n    from billiard.exceptions import Terminated", "billiard.exceptions.Terminated"),
+    ],
+)
+@pytest.mark.usefixtures("celery")
+def test_a_check_reports_a_library_with_adopted_tasks_that_uses_more_of_celery(
+    app, monkeypatch, tmp_path, source, path
+):
+    (file := tmp_path / "site-packages" / "helpers.py").parent.mkdir()
+    file.write_text(source)
+    monkeypatch.setitem(sys.modules, "tests.helpers", SimpleNamespace(__file__=str(file)))
+    app.task(name="work")(lambda: None)
+    expected = f"tests.helpers uses parts of Celery that do not work with adopted tasks: {path}."
+    assert [(each.id, each.msg) for each in check_celery()] == [("dhara.W109", expected)] * bool(path)
+
+
+def test_celery_progress_finds_a_traceback_for_a_retry_in_a_new_row(app, db):
+    task = app.task(name="again", bind=True)(lambda self, number: self.retry([2], exc=ValueError("busy"), countdown=99))
+    result = task.delay(1)
+    run_all()
+    assert (result.state, result.traceback) == ("RETRY", "ValueError: busy\n")
+
+
+def test_an_expired_task_has_celerys_reason(echo, db):
+    result = echo.apply_async(expires=-1)
+    run_all()
+    assert result.info.args == ("expired",)
 
 
 def test_get_of_a_finished_task_ignores_the_invalid_timeout_from_celery_progress(echo, db):
