@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -74,7 +75,11 @@ def _check_adopted_libraries() -> Iterator[CheckMessage]:
 
 def _iter_used_paths(file: Path) -> Iterator[str]:
     source = file.read_bytes() if file.is_file() else b""
-    for node in ast.walk(ast.parse(source)) if b"celery" in source or b"billiard" in source else ():
+    if b"celery" not in source and b"billiard" not in source:
+        return
+    with warnings.catch_warnings(action="ignore"):  # such as those about the library's escape sequences
+        tree = ast.parse(source)
+    for node in ast.walk(tree):
         match node:
             case ast.ImportFrom(module, names, 0):
                 yield from (f"{module}.{each.name}" for each in names)

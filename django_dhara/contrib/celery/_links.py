@@ -59,7 +59,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
         row, position = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
         for errback in errbacks:
             relay = _loading.task_named(ERRBACK).si(errback, row.id)
-            headers = _options.without_keys(options.get("headers") or {}, _tenants.HEADER)  # the position has it
+            # The relay inherits the schema from `position`.
+            headers = _options.without_keys(options.get("headers") or {}, _tenants.HEADER)
             relay.set(queue=row.task.queue_name, headers=headers or None)
             relay.enqueue(replace(position, after=to_after([row, *header]), when="dead"))
     return result

@@ -61,8 +61,8 @@ class Context:
     #: How often the task object has been called during this run.
     direct_calls = 0
     replaced_by: Any = None
-    #: Calls a function in the context of `replace()`; see `_tenants.capture_context`.
-    call_in_context: Any = None
+    #: In a worker, the context of each `Retry` and replacement, by its `id()`; see `_tenants.capture_context`.
+    contexts: Any = None
     #: With tenant-schemas-celery, the schema in which the function has ended.
     final_schema: str | None = None
 

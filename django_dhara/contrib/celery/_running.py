@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -78,9 +79,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
         return _arguments.decode(args, kwargs, metadata) if is_intact else None
 
     def finish(state: str, value: Any) -> Any:
-        is_kept = state == states.SUCCESS or (state == states.FAILURE and not _notes.get_run(context).is_atomic)
-        if is_kept and request.replaced_by is None:  # the failure of an atomic run rolls back its writes
-            _tenants.pass_on(request, request.final_schema)
+        _pass_on_schema(request, context, state)
         _cancel_dropped_followers(request, context, _metadata.get_section(metadata, _metadata.FLOW))
         try:
             return _outcome(task, request, state, value, get_arguments)
@@ -92,10 +91,20 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     return _run_with_signals(task, request, finish)
 
 
+def _pass_on_schema(request: Context, context: RunContext, state: str) -> None:
+    """A retry or a replacement passes on its own schema instead, and a failed atomic run cannot write anything."""
+    if request.replaced_by is not None or request.next_tries or _is_abandoned(request):
+        return
+    if state == states.SUCCESS:
+        _tenants.pass_on(request, request.final_schema)
+    elif state in (states.FAILURE, states.REJECTED) and not _notes.get_run(context).is_atomic:
+        _tenants.pass_on(request, request.final_schema, ["errbacks"])
+
+
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
     request, claim = _metadata.build_request(context.task_result, metadata), _notes.get_run(context).claim
     crashes = _status.count_crashes(task, context.task_result.errors, context.failures)
-    request.update(dhara=context, retries=request.retries + context.failures - crashes, next_tries=[])
+    request.update(dhara=context, retries=request.retries + context.failures - crashes, next_tries=[], contexts={})
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures > crashes:
         request.eta = _options.to_iso_time(claim.run_at)
@@ -170,7 +179,7 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if (request.next_tries or request.replaced_by is not None) and request.dhara and request.dhara.canceled:
         raise Cancel("The task was canceled before it could be retried or replaced.")
     if request.replaced_by is not None:
-        return request.call_in_context(partial(enqueue_replacement, request, request.replaced_by))
+        return request.contexts[id(request.replaced_by)](partial(enqueue_replacement, request, request.replaced_by))
     if request.next_tries or state == states.RETRY:
         return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
@@ -223,7 +232,8 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
             own_options = call.options | {"retries": request.retries + 1, "countdown": seconds}
             own_options["queue"] = own_options.get("queue") or options["queue"]
             send = partial(_send_retry, task, call, _options.given_options(options | own_options), position)
-            result = retry.call_in_context(send)
+            result = request.contexts.get(id(retry), operator.call)(send)
+        _tenants.pass_on(request, _sending.schema_of_last_call(result))
     return _outcome_of_retry(result)
 
 
@@ -268,10 +278,11 @@ def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, A
     Return a marker that contains their ids. The marker is stored as the result of the current task.
     """
     attributes = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    result = enqueue_whole(replacement, _successor_position(request, **attributes))
+    with _lookup.get_backend().atomic():  # the replacement must not end before its schema has been passed on
+        result = enqueue_whole(replacement, _successor_position(request, **attributes))
+        _tenants.pass_on(request, _sending.schema_of_last_call(result))
     if was_dropped(result):
         raise Cancel("Another call holds the lock of the replacement.")
-    _tenants.pass_on(request, _sending.schema_of_last_call(result))
     return _replacement_marker(result)
 
 
@@ -389,7 +400,7 @@ def _call_function(task: Task, request: Context) -> Any:
             raise task.retry(exc=error.exc, throw=False, **timing) from error
         raise
     finally:
-        if _tenants.HEADER in (request.headers or ()):  # the hooks may leave the schema
+        if _tenants.HEADER in (request.headers or ()):  # read it now, because a hook may switch to another schema
             request.final_schema = _tenants.get_active_schema()
 
 

@@ -361,7 +361,6 @@ def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPositio
     flow |= position.followers
     if schema := _tenants.get_schema(options):
         flow["inherits_schema"] = position.follows_schema and position.schema == schema
-        flow["passes_schema"] = position.continues is not None
     # The task that calls an errback does not exist in Celery, so it is never published.
     flow["unpublished"] = (
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()

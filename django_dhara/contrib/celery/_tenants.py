@@ -8,7 +8,7 @@ that ends in another schema therefore writes that schema to the steps that wait 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextvars import copy_context
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from django_dhara.contrib.celery import _graph, _lookup, _metadata
+from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes
 from django_dhara.contrib.celery._metadata import FLOW, REQUEST
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 #: The header in which the library stores the name of the schema.
 HEADER = "_schema_name"
+ALL_ROLES = ("body", *_metadata.FOLLOWERS)
 
 
 def get_schema(options: Mapping[str, Any]) -> str | None:
@@ -35,19 +36,32 @@ def get_active_schema() -> str | None:
     return getattr(connections[DEFAULT_DB_ALIAS], "schema_name", None)
 
 
-def pass_on(request: Context, schema: str | None) -> None:
+def pass_on(request: Context, schema: str | None, roles: Collection[str] = ALL_ROLES) -> None:
     """Give this schema to the tasks that wait for the run, except those that were called with a schema of their own."""
     context = request.dhara
     assert context is not None
     stored = get_schema(_metadata.get_section(context.metadata, REQUEST))
-    may_differ = context.lease > 1 or _metadata.get_section(context.metadata, FLOW).get("passes_schema")
-    if not (schema and stored and (schema != stored or may_differ)):
+    # If an earlier task has changed this task's schema, the later ones still have the original.
+    was_changed = _metadata.get_section(context.metadata, FLOW).get("schema_changed")
+    has_followers = request.group or any(map(request.get, _metadata.FOLLOWERS))
+    if not (schema and stored and has_followers and (schema != stored or was_changed)) or _notes.get_run(context).lost:
         return
-    followers = _graph.find_followers(context.task_result.id, request.id, ("body", *_metadata.FOLLOWERS))
-    for id_, metadata in followers.items():
-        if metadata[FLOW].get("inherits_schema") and get_schema(metadata[REQUEST]) != schema:
-            attributes = metadata[REQUEST] | {"headers": metadata[REQUEST]["headers"] | {HEADER: schema}}
-            _store_metadata(id_, metadata | {REQUEST: attributes, FLOW: metadata[FLOW] | {"passes_schema": True}})
+    connection = connections[_lookup.get_backend().settings.database]
+    if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+        connection.close()  # it has broken while the function was running
+    with _lookup.get_backend().atomic():
+        _change_followers(context.task_result.id, request.id, roles, schema)
+
+
+def _change_followers(task: str, celery_id: str, roles: Collection[str], schema: str) -> None:
+    for id_, metadata in _graph.find_followers(task, celery_id, roles).items():
+        attributes, flow = metadata[REQUEST], metadata[FLOW]
+        if flow.get("inherits_schema") and get_schema(attributes) != schema:
+            headers = attributes["headers"] | {HEADER: schema}
+            changes = {REQUEST: attributes | {"headers": headers}, FLOW: flow | {"schema_changed": True}}
+            _store_metadata(id_, metadata | changes)
+            if flow.get("errbacks"):  # a run that is killed cannot pass its schema on
+                _change_followers(str(id_), attributes.get("id", str(id_)), ["errbacks"], schema)
 
 
 def _store_metadata(task: UUID, metadata: dict[str, Any]) -> None:

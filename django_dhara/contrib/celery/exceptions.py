@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from datetime import datetime
 from typing import Any
 
@@ -64,8 +63,6 @@ class TaskPredicate(CeleryError):
 class Retry(TaskPredicate):
     """Raised by `Task.retry`. `sig` is the signature to run, and `when` is a datetime or a delay in seconds."""
 
-    __slots__ = ("call_in_context",)  # a slot is not pickled
-
     #: When `Task.retry` was called, by the monotonic clock. The delay counts from then.
     requested_at: float | None = None
 
@@ -80,8 +77,6 @@ class Retry(TaskPredicate):
         time = f"at {when}" if isinstance(when, datetime) else f"in {when or 0}s"
         super().__init__(message or f"Retry {time}" + (f": {exc!r}" if exc else ""))
         self.message, self.exc, self.when, self.is_eager, self.sig = message, exc, when, is_eager, sig
-        #: Calls a function in the context of `Task.retry`; see `_tenants.capture_context`.
-        self.call_in_context: Any = operator.call
 
 
 class Ignore(TaskPredicate):

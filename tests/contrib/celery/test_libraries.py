@@ -216,6 +216,24 @@ def test_an_errback_runs_in_the_schema_in_which_its_task_has_failed(app, schemas
     assert schemas.seen == ["beta"]
 
 
+def test_the_errback_of_an_atomic_task_runs_in_the_schema_in_which_that_task_started(app, schemas):
+    switch = app.task(name="switch")(lambda: schemas.enter("beta"))
+    fail = app.task(name="fail", dhara={"atomic": True})(lambda: 1 / 0)
+    errback = app.task(name="errback")(lambda request, error, traceback: schemas.look())
+    run_in_acme(switch.si() | fail.si().on_error(errback.s()))
+    assert schemas.seen == ["beta"]
+
+
+def test_a_flow_that_stays_in_its_schema_does_not_look_for_followers(app, schemas):
+    @app.task(name="page", bind=True)
+    def page(self, number):
+        return number and self.replace(self.si(number - 1).set(headers={"_schema_name": "acme"}))
+
+    with mock.patch("django_dhara.contrib.celery._graph.find_followers") as find_followers:
+        run_in_acme(page.si(3) | schemas.look)
+    assert (schemas.seen, find_followers.called) == (["acme"], False)
+
+
 def test_an_errback_follows_the_replacement_of_its_task(app, schemas):
     fail = app.task(name="fail")(lambda: 1 / 0).si().set(headers={"_schema_name": "beta"})
     swap = app.task(name="swap", bind=True)(lambda self: self.replace(fail))
@@ -246,7 +264,7 @@ def test_each_run_has_its_own_schema_to_go_back_to(echo):
     ("source", "path"),
     [
         ("from celery import shared_task, states\nfrom celery.utils.log import get_task_logger", None),
-        ("from .celery import chain", None),
+        ("from .celery import chain\npattern = '\\d'", None),
         ("import celery.exceptions", "celery.exceptions"),
         ("import celery\ndef work(): return celery.current_task", "celery.current_task"),
         ("def work():\n    from billiard.exceptions import Terminated", "billiard.exceptions.Terminated"),

@@ -31,8 +31,8 @@ _GENERAL_DIFFERENCES = (
         "publish receivers that write to a message do not see the result of the previous task in `args`."
     ),
     (
-        "Errbacks run later, each in its own task: after on_failure(), in any order, and without the tenant, the "
-        "language or other context of the failed run."
+        "Errbacks run later, each in its own task: after on_failure(), in any order, and without the language or "
+        "other context that the failed run has set."
     ),
     "A request id or a language that a task sets reaches neither its later tasks nor a retry with equal arguments.",
     "Hooks and signals of a run are called before its outcome is stored, so AsyncResult does not show it yet.",
