@@ -22,7 +22,9 @@ WITH = {
     "dhara_worker": ["--burst", "--no-reload"],
 }
 #: These commands use their own format (a report, a probe result or a log), or need a terminal before they connect.
+#: `dhara_alert` does not use the database at all.
 OF_THEIR_OWN = {
+    "dhara_alert": {"away": (1, "nobody to alert"), "bare": (1, "nobody to alert")},
     "dhara_doctor": {"away": (2, "dhara.D001"), "bare": (2, "migrate")},
     "dhara_health": {"away": (1, "is not responding"), "bare": (1, "missing")},
     "dhara_import": {"bare": (1, "has no table")},
