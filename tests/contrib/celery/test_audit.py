@@ -491,6 +491,9 @@ def pay():
     add.apply_async(args=[1], countdown=1, serializer="json"), add.delay(exchange=1), self.retry(exc=other)
     add.s() | add.s().set(expires=5)  # W143
     add.s().set(expires=5) | add.s()
+    add.s() | quiet.s()  # W141
+    add.apply_async(link=add.s(x=1))  # W141
+    chain(quiet.s(), quiet.si(), add.s(*other))
 """,
     "_sending.send": """
     add.apply_async(task_id=f"order-{other}")  # W143

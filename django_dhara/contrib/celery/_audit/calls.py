@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone, translation
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _lookup, _sending, canvas, states
+from django_dhara.contrib.celery import _arguments, _lookup, _sending, canvas, states
 from django_dhara.contrib.celery._audit.hooks import FINAL_HOOKS
 from django_dhara.contrib.celery._audit.module import (
     SENDERS,
@@ -118,16 +118,31 @@ def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
             yield Finding("W143", difference, "Poll for those states, or store the state in a model.")
 
 
-def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+def _later_steps(module: Module, node: ast.Call | ast.BinOp) -> list[Any]:
     later_steps = [*_steps(module, node)[1:], *(keywords_of(node).get(name) for name in ("link", "body"))]
     if isinstance(node, ast.Call) and "chord" in (method_of(node), method_of(node.func)):
         later_steps += node.args[method_of(node) == "chord" :]
-    for step in map(module.origin, later_steps):
-        if (
-            isinstance(step, ast.Call)
-            and is_a(module.value(step), canvas.Signature)
-            and ("expires" in keywords_of(step) or attribute_of(module.owner(step), "expires"))
-        ):
+    steps = map(module.origin, later_steps)
+    return [step for step in steps if isinstance(step, ast.Call) and is_a(module.value(step), canvas.Signature)]
+
+
+def check_later_arguments(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+    for step in _later_steps(module, node):
+        if method_of(step) == "s" and isinstance(task := module.owner(step), Task):
+            args = [each for each in step.args if not isinstance(each, ast.Starred)]
+            try:
+                _arguments.accepted_signature(task).bind_partial("previous result", *args, **keywords_of(step))
+            except TypeError:
+                difference = (
+                    f"{task.name} cannot take the previous task's result, so the whole call raises ArgumentsError. "
+                    "Celery runs the earlier tasks, and fails only at this one."
+                )
+                yield Finding("W141", difference, "Use si() instead of s().")
+
+
+def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
+    for step in _later_steps(module, node):
+        if "expires" in keywords_of(step) or attribute_of(module.owner(step), "expires"):
             difference = "For a later task, the seconds of `expires` count from the enqueue of the whole flow."
             yield Finding("W143", difference, "Unless it is a datetime, allow for the time of the earlier tasks.")
 
@@ -488,6 +503,7 @@ RULES = (
     (ast.Call, check_task_id),
     (ast.Call, check_control),
     (ast.Call, check_update_state),
+    (ast.Call | ast.BinOp, check_later_arguments),
     (ast.Call | ast.BinOp, check_expiry),
     (ast.Call | ast.BinOp, check_group),
     (ast.Call, check_nested_options),
