@@ -126,6 +126,28 @@ def test_the_breadcrumbs_of_a_failed_run_are_sent_with_sentry_arguments(db, even
     assert "bob" in [each.get("message") for each in event["breadcrumbs"]["values"]]
 
 
+@task
+def classify():
+    scope = sentry_sdk.get_isolation_scope()
+    scope.fingerprint = ["mine"]
+    scope.set_level("info")
+    raise ValueError
+
+
+def test_a_function_can_choose_the_fingerprint_and_the_level_of_its_failure(db, events):
+    classify.using(max_attempts=1).enqueue()
+    run_all()
+    assert [(event["fingerprint"], event["level"]) for event in events] == [(["mine"], "info")]
+
+
+def test_an_event_that_a_function_sends_names_its_task(db, events):
+    result = report.enqueue()
+    run_all()
+    [event] = events
+    assert event["transaction"] == event["tags"]["dhara.function"] == report.module_path
+    assert event["contexts"]["dhara"]["task id"] == result.id
+
+
 def test_a_failed_run_that_is_retried_sends_no_event(db, events):
     tasks.fail_until.enqueue("again", 2)
     run_all(include_scheduled=True)

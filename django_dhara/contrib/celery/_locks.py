@@ -12,12 +12,13 @@ import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from time import time
 from typing import TYPE_CHECKING, Any, cast
 
 from django import db
 
 from django_dhara import signals
-from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _notes, _sending, _state
+from django_dhara.contrib.celery import _arguments, _lookup, _metadata, _notes, _sending, _state, _tenants
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import Cancel, DharaError
 from django_dhara.states import EXPIRED
@@ -41,10 +42,11 @@ class _OnceLock:
     def __init__(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.backend, self.key = task.once_backend, task.get_key(args, kwargs)
         self.spans_run = not task.once.get("unlock_before_run")
+        self.timeout = task.once.get("timeout", task.default_timeout)
 
     def take(self, task: Any, task_id: str) -> bool:
         try:
-            self.backend.raise_or_lock(self.key, timeout=task.once.get("timeout", task.default_timeout))
+            self.backend.raise_or_lock(self.key, timeout=self.timeout)
         except Exception as error:
             if type(error).__name__ != "AlreadyQueued":
                 raise
@@ -58,13 +60,17 @@ class _OnceLock:
     def free_if_abandoned(self, finished_task: TaskResult | None = None) -> None:
         # Release the lock only if the task never started, has expired, or was cut off by a stopping worker. Otherwise
         # the library may already have released it, and a later call may hold it by now.
-        if finished_task is None:
+        if finished_task is None or self._may_have_timed_out(finished_task):
             return
         is_interrupted = any(
             each.exception_class_path.endswith(".TaskInterrupted") for each in finished_task.errors[-1:]
         )
         if finished_task.started_at is None or finished_task.reason == EXPIRED or (is_interrupted and self.spans_run):
             self.free(finished_task.id)
+
+    def _may_have_timed_out(self, task: TaskResult) -> bool:
+        taken_at = task.started_at if _needs_lock(_metadata.get_metadata(task)) else task.enqueued_at
+        return taken_at is not None and time() - taken_at.timestamp() >= self.timeout
 
     def expire_unless_confirmed(self) -> None:
         pass
@@ -227,7 +233,8 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
             args, kwargs = _arguments.decode_from_result(task_result)
         else:  # a step from an earlier release has no lock if its key needs a result, so the placeholder has to stay
             args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, metadata)
-        lock_class(task, args, kwargs).free_if_abandoned(task_result)
+        lock = _tenants.call_in_schema_of(task, metadata, lambda: lock_class(task, args, kwargs))
+        lock.free_if_abandoned(task_result)
 
 
 def _needs_lock(metadata: Mapping[str, Any]) -> bool:

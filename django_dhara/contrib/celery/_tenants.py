@@ -11,9 +11,11 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from contextvars import copy_context
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django.core.exceptions import ObjectDoesNotExist
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes
@@ -80,6 +82,18 @@ def capture_context() -> Callable[[Callable[[], Any]], Any]:
     connection: Any = connections[DEFAULT_DB_ALIAS]
     context, tenant = copy_context(), connection.tenant if hasattr(connection, "set_tenant") else None
     return lambda function: context.run(_call_as, tenant, function)
+
+
+def call_in_schema_of(task: Any, metadata: Mapping[str, Any], function: Callable[[], Any]) -> Any:
+    """Call a function in the schema of a stored task, whichever schema is active now."""
+    schema = get_schema(_metadata.get_section(metadata, REQUEST))
+    if schema in (None, get_active_schema()) or not hasattr(task, "get_tenant_for_schema"):
+        return function()
+    try:
+        tenant = task.get_tenant_for_schema(schema)
+    except ObjectDoesNotExist:  # the public schema need not have a row
+        tenant = SimpleNamespace(schema_name=schema)
+    return _call_as(tenant, function)
 
 
 def _call_as(tenant: object, function: Callable[[], Any]) -> Any:

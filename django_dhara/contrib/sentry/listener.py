@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
-from sentry_sdk.scope import add_global_event_processor, use_isolation_scope
+from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
 from sentry_sdk.types import Event, Hint
 
 from django_dhara import signals
@@ -47,11 +48,21 @@ _installed_processors: list[Any] = []
 @contextmanager
 def _isolate_run(run: Run) -> Iterator[None]:
     with sentry_sdk.isolation_scope() as scope:
+        scope.add_event_processor(partial(_name_event, run.claim.function))
+        scope.set_tag("dhara.function", run.claim.function)
+        scope.set_context("dhara", {"task id": str(run.claim.id), "attempt": run.claim.attempt})
         yield
     if run.exception is not None:
         if not arguments.may_send_arguments(sentry_sdk.get_client().options):
             scope.clear_breadcrumbs()  # they can quote the arguments, as in a log line or a Redis key
         run.error_scope = scope
+
+
+def _name_event(function: str, event: Event, hint: Hint) -> Event:
+    """Name an error after the task. Version 3 of the SDK would replace a scope's name by that of the last query."""
+    if event.get("type") is None:  # and not, for example, a transaction that the function has started
+        event["transaction"] = function
+    return event
 
 
 def _filter_event(event: Event, hint: Hint) -> Event | None:
@@ -87,11 +98,15 @@ def _send_event(result: Any, level: str) -> None:
     log_fields, function = signals.current_log_fields.get(), result.task.module_path
     last_error = result.errors[-1] if result.errors else None
     class_path = last_error.exception_class_path if last_error else "unknown"
-    run_scope = tracing.error_scope.get()
-    with use_isolation_scope(run_scope) if run_scope else nullcontext(), sentry_sdk.new_scope() as scope:
-        scope.set_level(level)  # type: ignore[arg-type]
+    fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
+    with (
+        use_isolation_scope(tracing.error_scope.get() or _scope_without_breadcrumbs()),
+        sentry_sdk.new_scope() as scope,
+    ):
+        if level != "error":  # for a DEAD task, the function's own level and fingerprint take precedence
+            scope.set_level(level)  # type: ignore[arg-type]
+        scope.add_event_processor(lambda event, hint: {"fingerprint": fingerprint, **event})
         scope.set_transaction_name(function, source="task")
-        scope.fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
         for name, value in _build_tags(result, log_fields, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
         include_arguments = arguments.may_send_arguments(client.options)
@@ -102,7 +117,14 @@ def _send_event(result: Any, level: str) -> None:
         if error is not None:
             scope.capture_exception(error)
         else:
-            scope.capture_message(f"{function}: {class_path}")
+            scope.capture_message(f"{function}: {class_path}", level="error")
+
+
+def _scope_without_breadcrumbs() -> Scope:
+    """The breadcrumbs of the thread that sends the event have nothing to do with the task."""
+    scope = sentry_sdk.get_isolation_scope().fork()
+    scope.clear_breadcrumbs()
+    return scope
 
 
 def _build_tags(result: Any, log_fields: Any, class_path: str) -> dict[str, str]:

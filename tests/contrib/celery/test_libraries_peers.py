@@ -95,7 +95,7 @@ def test_libraries_work_with_the_stand_in(shop, redis_url):
     assert doomed.child.wait(TIMEOUT) == -signal.SIGKILL, doomed.log.read_text()
     worker = start_worker(shop)
     scenes = "tenants(), tenants_of_later_tasks(), tenants_that_change_in_a_flow(), tenants_on_threads()\n"
-    scenes += "locks(), lock_of_a_dead_process(), progress(), logging_context(), health()"
+    scenes += "locks_of_tenants(), locks(), lock_of_a_dead_process(), progress(), logging_context(), health()"
     explicit = "try: import sentry_sdk.integrations.celery\nexcept Exception as error: print(error)"
     said = shop.python("new", f"from shop.scenes import *\n{scenes}\n{explicit}").output()
     assert "Remove CeleryIntegration" in said

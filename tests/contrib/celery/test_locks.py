@@ -1,10 +1,12 @@
 """The locks of celery-once and celery-singleton, with stand-ins. `test_libraries_peers` has the real ones."""
 
+from datetime import timedelta
+from functools import partial
 from types import MappingProxyType, SimpleNamespace
 from unittest import mock
 
 import pytest
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.db.models.functions import Now
 
 from django_dhara import Snooze, Unique, schedules, signals
@@ -386,3 +388,24 @@ def test_an_atomic_step_waits_for_its_countdown_once(app, locks, echo):
     Row.objects.filter(state="PENDING").update(run_at=Now())
     run_all()
     assert (step.state, step.result) == ("SUCCESS", False)
+
+
+def test_the_lock_of_a_canceled_task_is_looked_for_in_its_own_schema(once, locks, monkeypatch):
+    default = connections["default"]
+    monkeypatch.setattr(default, "tenant", "acme", raising=False)
+    monkeypatch.setattr(default, "set_tenant", partial(setattr, default, "tenant"), raising=False)
+    monkeypatch.setattr(once, "get_tenant_for_schema", str, raising=False)
+    monkeypatch.setattr(once, "get_key", lambda args, kwargs: default.tenant)
+    result = once.apply_async(headers={"_schema_name": "acme"})
+    default.tenant = "beta"
+    once.apply_async(headers={"_schema_name": "beta"})
+    result.revoke()
+    assert (list(locks), default.tenant) == (["beta"], "beta")
+
+
+def test_a_canceled_task_whose_lock_has_timed_out_leaves_the_lock_of_a_later_call(once, locks):
+    result = once.delay(1)
+    Row.objects.update(enqueued_at=Now() - timedelta(seconds=once.default_timeout))
+    locks["[1]"] = "of a later call"
+    result.revoke()
+    assert locks == {"[1]": "of a later call"}

@@ -77,6 +77,18 @@ def is_accepted(task, number, **options):
     return None
 
 
+def locks_of_tenants():
+    for revoking, other in (("public", "acme"), ("acme", "public")):
+        with schema_context(other):
+            result = tasks.once_per_tenant.apply_async([other], countdown=999)
+        with schema_context(revoking):
+            assert is_accepted(tasks.once_per_tenant, other, countdown=999)
+            result.revoke()
+            assert not is_accepted(tasks.once_per_tenant, other, countdown=999)
+        with schema_context(other):
+            assert is_accepted(tasks.once_per_tenant, other, countdown=999)
+
+
 def locks():
     for task in (tasks.once, tasks.single):
         with transaction.atomic():

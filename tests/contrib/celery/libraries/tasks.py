@@ -65,6 +65,16 @@ def switch_to(name):
     connection.set_schema(name)
 
 
+class OncePerTenant(Once):
+    def get_key(self, args=None, kwargs=None):
+        return f"{connection.schema_name}:{super().get_key(args, kwargs)}"
+
+
+@shared_task(base=OncePerTenant)
+def once_per_tenant(number):
+    return number
+
+
 _both_inside = threading.Barrier(2)
 
 
