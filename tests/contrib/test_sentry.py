@@ -134,10 +134,10 @@ def classify():
     raise ValueError
 
 
-def test_a_function_can_choose_the_fingerprint_and_the_level_of_its_failure(db, events):
+def test_a_dead_task_keeps_its_fingerprint_and_level_whatever_its_scope_says(db, events):
     classify.using(max_attempts=1).enqueue()
     run_all()
-    assert [(event["fingerprint"], event["level"]) for event in events] == [(["mine"], "info")]
+    assert [(event["fingerprint"][0], event["level"]) for event in events] == [("django_dhara", "error")]
 
 
 def test_an_event_that_a_function_sends_names_its_task(db, events):

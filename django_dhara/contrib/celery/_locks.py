@@ -70,7 +70,8 @@ class _OnceLock:
 
     def _may_have_timed_out(self, task: TaskResult) -> bool:
         taken_at = task.started_at if _needs_lock(_metadata.get_metadata(task)) else task.enqueued_at
-        return taken_at is not None and time() - taken_at.timestamp() >= self.timeout
+        seconds = float(self.timeout or 0)  # without a timeout, the lock stays
+        return taken_at is not None and 0 < seconds <= time() - taken_at.timestamp()
 
     def expire_unless_confirmed(self) -> None:
         pass

@@ -62,7 +62,7 @@ class Context:
     direct_calls = 0
     replaced_by: Any = None
     #: In a worker, the context of each `Retry` and replacement, by its `id()`; see `_tenants.capture_context`.
-    contexts: Any = None
+    captured_contexts: Any = None
     #: With tenant-schemas-celery, the schema in which the function has ended.
     final_schema: str | None = None
 

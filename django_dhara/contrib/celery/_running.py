@@ -104,7 +104,9 @@ def _pass_on_schema(request: Context, context: RunContext, state: str) -> None:
 def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
     request, claim = _metadata.build_request(context.task_result, metadata), _notes.get_run(context).claim
     crashes = _status.count_crashes(task, context.task_result.errors, context.failures)
-    request.update(dhara=context, retries=request.retries + context.failures - crashes, next_tries=[], contexts={})
+    request.update(
+        dhara=context, retries=request.retries + context.failures - crashes, next_tries=[], captured_contexts={}
+    )
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures > crashes:
         request.eta = _options.to_iso_time(claim.run_at)
@@ -179,7 +181,9 @@ def _outcome(task: Task, request: Context, state: str, value: Any, get_arguments
     if (request.next_tries or request.replaced_by is not None) and request.dhara and request.dhara.canceled:
         raise Cancel("The task was canceled before it could be retried or replaced.")
     if request.replaced_by is not None:
-        return request.contexts[id(request.replaced_by)](partial(enqueue_replacement, request, request.replaced_by))
+        return request.captured_contexts[id(request.replaced_by)](
+            partial(enqueue_replacement, request, request.replaced_by)
+        )
     if request.next_tries or state == states.RETRY:
         return _retry(task, request, request.next_tries or [value], get_arguments())
     if state == states.SUCCESS:
@@ -232,7 +236,7 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
             own_options = call.options | {"retries": request.retries + 1, "countdown": seconds}
             own_options["queue"] = own_options.get("queue") or options["queue"]
             send = partial(_send_retry, task, call, _options.given_options(options | own_options), position)
-            result = request.contexts.get(id(retry), operator.call)(send)
+            result = request.captured_contexts.get(id(retry), operator.call)(send)
         _tenants.pass_on(request, _sending.schema_of_last_call(result))
     return _outcome_of_retry(result)
 

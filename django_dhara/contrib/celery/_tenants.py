@@ -43,8 +43,8 @@ def pass_on(request: Context, schema: str | None, roles: Collection[str] = ALL_R
     context = request.dhara
     assert context is not None
     stored = get_schema(_metadata.get_section(context.metadata, REQUEST))
-    # If an earlier task has changed this task's schema, the later ones still have the original.
-    was_changed = _metadata.get_section(context.metadata, FLOW).get("schema_changed")
+    # The later tasks can also have another schema if an earlier task has changed this one's, or from an earlier run.
+    was_changed = context.lease > 1 or _metadata.get_section(context.metadata, FLOW).get("schema_changed")
     has_followers = request.group or any(map(request.get, _metadata.FOLLOWERS))
     if not (schema and stored and has_followers and (schema != stored or was_changed)) or _notes.get_run(context).lost:
         return

@@ -59,7 +59,7 @@ def _isolate_run(run: Run) -> Iterator[None]:
 
 
 def _name_event(function: str, event: Event, hint: Hint) -> Event:
-    """Name an error after the task. Version 3 of the SDK would replace a scope's name by that of the last query."""
+    """Name an event after the task. Version 3 of the SDK would replace a scope's transaction name by a query."""
     if event.get("type") is None:  # and not, for example, a transaction that the function has started
         event["transaction"] = function
     return event
@@ -98,15 +98,13 @@ def _send_event(result: Any, level: str) -> None:
     log_fields, function = signals.current_log_fields.get(), result.task.module_path
     last_error = result.errors[-1] if result.errors else None
     class_path = last_error.exception_class_path if last_error else "unknown"
-    fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
     with (
         use_isolation_scope(tracing.error_scope.get() or _scope_without_breadcrumbs()),
         sentry_sdk.new_scope() as scope,
     ):
-        if level != "error":  # for a DEAD task, the function's own level and fingerprint take precedence
-            scope.set_level(level)  # type: ignore[arg-type]
-        scope.add_event_processor(lambda event, hint: {"fingerprint": fingerprint, **event})
+        scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")
+        scope.fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
         for name, value in _build_tags(result, log_fields, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
         include_arguments = arguments.may_send_arguments(client.options)
@@ -117,11 +115,11 @@ def _send_event(result: Any, level: str) -> None:
         if error is not None:
             scope.capture_exception(error)
         else:
-            scope.capture_message(f"{function}: {class_path}", level="error")
+            scope.capture_message(f"{function}: {class_path}")
 
 
 def _scope_without_breadcrumbs() -> Scope:
-    """The breadcrumbs of the thread that sends the event have nothing to do with the task."""
+    """Return a copy of this thread's scope without its breadcrumbs, which have nothing to do with the task."""
     scope = sentry_sdk.get_isolation_scope().fork()
     scope.clear_breadcrumbs()
     return scope

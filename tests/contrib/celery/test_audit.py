@@ -493,7 +493,10 @@ def pay():
     add.s().set(expires=5) | add.s()
     add.s() | quiet.s()  # W141
     add.apply_async(link=add.s(x=1))  # W141
-    chain(quiet.s(), quiet.si(), add.s(*other))
+    chain(quiet.s(), quiet.si(), add.s(*other), add.s(removed_by_an_override=1))
+    frozen = quiet.s()
+    frozen.set(immutable=True)
+    add.s() | frozen
 """,
     "_sending.send": """
     add.apply_async(task_id=f"order-{other}")  # W143

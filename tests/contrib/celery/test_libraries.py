@@ -22,6 +22,7 @@ from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, b
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.app import app_or_default
 from django_dhara.contrib.celery.app.control import _worker_queues
+from django_dhara.contrib.celery.exceptions import Reject
 from django_dhara.testing import run_all
 
 PING = "health_check.contrib.celery.Ping"
@@ -222,6 +223,19 @@ def test_the_errback_of_an_atomic_task_runs_in_the_schema_in_which_that_task_sta
     errback = app.task(name="errback")(lambda request, error, traceback: schemas.look())
     run_in_acme(switch.si() | fail.si().on_error(errback.s()))
     assert schemas.seen == ["beta"]
+
+
+def test_an_errback_does_not_keep_the_schema_of_an_earlier_run(app, schemas):
+    steps = iter([("beta", Reject(requeue=True)), ("acme", ValueError())])
+
+    @app.task(name="twice", acks_late=True)
+    def twice():
+        schema, error = next(steps)
+        schemas.enter(schema)
+        raise error
+
+    run_in_acme(twice.si().on_error(app.task(name="errback")(lambda request, error, traceback: schemas.look()).s()))
+    assert schemas.seen == ["acme"]
 
 
 def test_a_flow_that_stays_in_its_schema_does_not_look_for_followers(app, schemas):

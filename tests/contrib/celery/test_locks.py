@@ -409,3 +409,10 @@ def test_a_canceled_task_whose_lock_has_timed_out_leaves_the_lock_of_a_later_cal
     locks["[1]"] = "of a later call"
     result.revoke()
     assert locks == {"[1]": "of a later call"}
+
+
+@pytest.mark.parametrize("timeout", [None, 0, "60"])
+def test_a_canceled_task_frees_a_lock_with_an_unusual_timeout(once, locks, timeout):
+    once.once = {"timeout": timeout}
+    once.delay(1).revoke()
+    assert not locks

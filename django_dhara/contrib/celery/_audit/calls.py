@@ -128,16 +128,24 @@ def _later_steps(module: Module, node: ast.Call | ast.BinOp) -> list[Any]:
 
 def check_later_arguments(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:
     for step in _later_steps(module, node):
-        if method_of(step) == "s" and isinstance(task := module.owner(step), Task):
-            args = [each for each in step.args if not isinstance(each, ast.Starred)]
-            try:
-                _arguments.accepted_signature(task).bind_partial("previous result", *args, **keywords_of(step))
-            except TypeError:
-                difference = (
-                    f"{task.name} cannot take the previous task's result, so the whole call raises ArgumentsError. "
-                    "Celery runs the earlier tasks, and fails only at this one."
-                )
-                yield Finding("W141", difference, "Use si() instead of s().")
+        task, is_inline = module.owner(step), node in module.ancestors(step)  # a variable may have been made immutable
+        if not (is_inline and method_of(step) == "s" and isinstance(task, Task)):
+            continue
+        args, kwargs = [each for each in step.args if not isinstance(each, ast.Starred)], keywords_of(step)
+        if _accepts(task, args, kwargs) and not _accepts(task, ["previous result", *args], kwargs):
+            difference = (
+                f"{task.name} cannot take the result of a task before it, so the whole call raises ArgumentsError. "
+                "Celery runs the earlier tasks, and fails only at this one."
+            )
+            yield Finding("W141", difference, "Use si() instead of s().")
+
+
+def _accepts(task: Task, args: list[Any], kwargs: dict[str, Any]) -> bool:
+    try:
+        _arguments.accepted_signature(task).bind_partial(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def check_expiry(module: Module, node: ast.Call | ast.BinOp) -> Iterator[Finding]:

@@ -273,7 +273,7 @@ class Task:
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=next_call)
         _retries.record_retry(request, retry)
         if request.dhara is not None:
-            request.contexts[id(retry)] = _tenants.capture_context()
+            request.captured_contexts[id(retry)] = _tenants.capture_context()
         if throw:
             raise retry
         return retry
@@ -296,7 +296,7 @@ class Task:
             # Don't enqueue the replacement until the run has ended. If it were enqueued here, raising `Ignore` would
             # roll it back along with any open transaction.
             self.request.replaced_by = sig
-            self.request.contexts[id(sig)] = _tenants.capture_context()
+            self.request.captured_contexts[id(sig)] = _tenants.capture_context()
         raise Ignore(f"Replaced by {sig!r}.")
 
     @map_keywords(request=None, traceback=None)
