@@ -51,6 +51,9 @@ _HAS_HELD_HANDLER = """EXISTS (
 #: - One of its followers (`@on(task)`) has not completed. Followers have no links, so they are found by `parent_id`.
 #:   The parent of a copy is its original, so a copied follower keeps the original follower in the same way. Large
 #:   payloads are not read, because a follower's payload is always small.
+#:
+#: With IS NOT NULL in place of `coalesce()`, the planner would expect almost every task to be needed. It would then
+#: sort all old tasks for each batch, instead of reading the oldest ones from the index.
 IS_NEEDED = f"""(EXISTS (
     SELECT FROM dhara_link AS link
     WHERE link.upstream_id = dhara_task.id AND (
@@ -63,12 +66,12 @@ IS_NEEDED = f"""(EXISTS (
                        AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded'))
             FROM dhara_task AS owner WHERE owner.id = link.owner_id)))
     OFFSET 0
-) OR (
+) OR coalesce((
     SELECT true FROM dhara_task AS child
     WHERE {is_child_of("dhara_task.id")}
       AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500
                THEN child.payload ? 'ended' AND NOT child.payload ? 'types' END
-    ORDER BY {NEWEST_CHILD} LIMIT 1) IS NOT NULL)"""
+    ORDER BY {NEWEST_CHILD} LIMIT 1), false))"""
 #: Selects the links to delete along with a task. These are the links that the task owns and, if it has succeeded, the
 #: links that make it a member of a set or a subtask of another task.
 OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dhara_task.id

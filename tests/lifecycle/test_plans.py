@@ -262,7 +262,7 @@ def test_no_statement_costs_more_because_the_table_is_large(without_statistics, 
     fill(RUNNING, State.RUNNING)
     found = list(complaints("before ANALYZE"))
     Task.objects.running().delete()
-    run("VACUUM ANALYZE dhara_task")
+    run("VACUUM ANALYZE dhara_task, dhara_link")  # knowing that there are no links makes some bad plans look cheap
     fill(RUNNING, State.RUNNING)
     found += complaints("after ANALYZE")
     assert not found, "\n".join(["", *found])
