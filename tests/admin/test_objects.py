@@ -146,7 +146,7 @@ def test_tasks_of_every_origin_are_found(tea):
     ids = [schedules.run_now("stock"), *(each.id for each in enqueue_many([stock.bind(tea), stock.bind(tea, 2)]))]
     ids += [each.id for each in publish("tests.objects.restocked", product=tea)]
     ids.append(stock.using(metadata={"a": 1}, keep=60).enqueue(tea, stock.enqueue(Product.objects.create(price=1))).id)
-    assert follow_link(tea) == set(ids)
+    assert follow_link(tea) == set(ids), list(Task.objects.values_list("id", "function", "metadata"))
     assert len(ids) == 5
 
 

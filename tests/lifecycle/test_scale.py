@@ -46,7 +46,7 @@ def many(number, state=State.PENDING):
     final = state not in (State.PENDING, State.RUNNING)
     with connection.cursor() as cursor:
         cursor.execute(_MANY, {"number": number, "state": state, "final": final})
-        cursor.execute("VACUUM ANALYZE dhara_task")
+        cursor.execute("VACUUM ANALYZE dhara_task, dhara_link")  # an earlier test may have rolled back many links
 
 
 @contextmanager
