@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -120,7 +121,7 @@ def _send_event(result: Any, level: str) -> None:
 
 def _scope_without_breadcrumbs() -> Scope:
     """Return a copy of this thread's scope without its breadcrumbs, which have nothing to do with the task."""
-    scope = sentry_sdk.get_isolation_scope().fork()
+    scope = copy(sentry_sdk.get_isolation_scope())
     scope.clear_breadcrumbs()
     return scope
 
