@@ -97,7 +97,7 @@ def parse_library(module_name: str) -> ast.Module:
     # The file may have changed since its import. Warnings would be about the library's escape sequences, for example.
     with suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
         source = file.read_bytes() if is_installed else b""
-        if b"celery" in source or b"billiard" in source:
+        if any(name in source for name in (b"billiard", b"celery", b"kombu")):
             return ast.parse(source)
     return ast.Module([], [])
 

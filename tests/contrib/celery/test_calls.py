@@ -88,6 +88,10 @@ def test_a_negative_countdown_or_expiry_is_accepted(echo):
     assert [each.state for each in results] == ["SUCCESS", "REVOKED"]
 
 
+def test_a_priority_may_be_given_as_text(echo):
+    assert row(echo.apply_async(priority="3")).priority == 3
+
+
 def test_low_priority_numbers_run_first_if_the_broker_was_redis(echo, settings):
     settings.CELERY_BROKER_URL = "redis://"
     assert row(echo.apply_async(priority=9)).priority == -9

@@ -339,6 +339,21 @@ def test_the_source_check_reports_an_optional_import_that_fails_when_standing_in
     assert about_the_library() == [expected] * bool(path)
 
 
+@pytest.mark.parametrize(
+    ("source", "is_reported"),
+    [
+        ("from kombu.utils.json import register_type", True),
+        ("from kombu.utils import json\njson.register_type(Money, 'money', str, Money)", True),
+        ("from kombu.utils.json import dumps", False),
+        ("from celery import shared_task\nSignature.register_type()", False),
+    ],
+)
+def test_the_source_check_reports_a_library_that_adds_a_type_to_kombu(library, source, is_reported):
+    library(source)
+    expected = "helpers registers a type with kombu's JSON, which django_dhara does not use."
+    assert about_the_library() == [expected] * is_reported
+
+
 @pytest.mark.parametrize("source", ["celery (", "if TYPE_CHECKING: from celery import current_app"])
 def test_the_source_check_skips_imports_for_type_checkers_and_modules_that_it_cannot_read(library, monkeypatch, source):
     library(source)

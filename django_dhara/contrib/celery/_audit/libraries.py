@@ -13,6 +13,7 @@ from django.core.checks import CheckMessage, Warning
 
 from django_dhara.contrib.celery import _libraries, signals
 from django_dhara.contrib.celery._audit.module import method_of
+from django_dhara.contrib.celery._unmapped import REMEDIES
 
 #: Celery's own packages, and libraries that have their own checks or their own section in the manual.
 _KNOWN_PACKAGES = (
@@ -24,11 +25,23 @@ _IN_CELERY_5_RE = re.compile(r"celery\.(?!(decorators|five|task)\b)")
 
 def find_differences() -> Iterator[CheckMessage]:
     names = [name for name in _libraries.imported_modules() if name.partition(".")[0] not in _KNOWN_PACKAGES]
+    yield from _check_registered_types(names)
     if _libraries.is_standing_in():
         yield from _check_optional_imports(names)
         yield from _check_publish_receivers()
     else:
         yield from _check_clients(names)
+
+
+def _check_registered_types(names: list[str]) -> Iterator[CheckMessage]:
+    for name in names:
+        paths = set(_libraries.iter_used_paths(_libraries.parse_library(name)))
+        if any(path.startswith("kombu") for path in paths) and any(path.endswith(".register_type") for path in paths):
+            yield Warning(
+                f"{name} registers a type with kombu's JSON, which django_dhara does not use.",
+                hint=f"Look for tasks that take or return that type. {REMEDIES['serializer']}",
+                id="dhara.W109",
+            )
 
 
 def _check_clients(names: list[str]) -> Iterator[CheckMessage]:
