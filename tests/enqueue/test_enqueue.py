@@ -1,6 +1,7 @@
 """Promises 1 and 2: a task exists if and only if its transaction commits, and an enqueue breaks no transaction."""
 
 import logging
+import multiprocessing
 import warnings
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -34,6 +35,7 @@ from django_dhara.compat import (
     task_enqueued,
 )
 from django_dhara.database import notify, sql
+from django_dhara.encoding.ids import new_id
 from django_dhara.enqueue import general as enqueue_module
 from django_dhara.enqueue import plain as enqueue_plain
 from django_dhara.enqueue.general import AliasWarning, current_task
@@ -318,6 +320,14 @@ def test_a_task_enqueued_by_another_task_records_its_parent(db):
         current_task.reset(token)
     add.enqueue(4)
     assert [row.parent_id for row in Task.objects.order_by("payload__args__0")] == [parent, parent, parent, None]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_forked_processes_generate_different_ids():
+    new_id()
+    with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
+        random_parts = {pool.apply(new_id).bytes[-4:] for _ in range(3)}
+    assert len(random_parts) == 3
 
 
 def test_bulk_enqueue_gives_ascending_uuid7_ids(db):

@@ -125,7 +125,8 @@ def test_a_connection_knows_whether_it_is_in_a_transaction(own):
 @relies_on(
     "Django",
     "atomic_blocks _from_testcase",
-    "limits/rate_tokens.py run/isolation.py steps/running/steps.py steps/store.py tasks/routing.py testing/*",
+    "contrib/celery/_blocking.py limits/rate_tokens.py run/isolation.py steps/running/steps.py steps/store.py "
+    "tasks/routing.py testing/*",
 )
 def test_the_atomic_blocks_of_a_test_case_are_marked(db):
     """The transaction around a test must not count as the caller's own."""
@@ -137,7 +138,7 @@ def test_the_atomic_blocks_of_a_test_case_are_marked(db):
     "Django",
     "needs_rollback closed_in_transaction savepoint_ids savepoint savepoint_rollback rollback "
     "validate_no_broken_transaction",
-    "database/direct.py checkpoints.py database/commits.py run/isolation.py testing/*",
+    "contrib/celery/_blocking.py database/direct.py checkpoints.py database/commits.py run/isolation.py testing/*",
 )
 def test_the_state_of_a_transaction_can_be_read_and_reset(own):
     """A run must not leave a transaction to the next run, or break that of a test."""

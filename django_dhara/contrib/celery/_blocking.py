@@ -1,31 +1,42 @@
-"""Makes Celery's blocking calls work in `async def` code, where Django does not normally allow database queries."""
+"""Makes Celery's blocking calls work where Django's connection is unusable: in `async def` code, and after a fork."""
 
 from __future__ import annotations
 
+import os
 from asyncio import get_running_loop
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
+from django.conf import settings
 from django.db import connections
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+#: In a forked process, the session and the atomic blocks of each connection that was open in the parent.
+_inherited: dict[str, tuple[Any, list[Any]]] = {}
 
 
 def blocking(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that queries the database, so that it can also be called from async code.
 
     When called from an event loop, the function runs in a separate thread with its own database connection. The event
-    loop is blocked until the function returns.
+    loop is blocked until the function returns. A forked process also gets its own connection, instead of its parent's.
     """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         if not _is_on_loop():
-            return function(*args, **kwargs)
+            if not _inherited:
+                return function(*args, **kwargs)
+            with ExitStack() as stack:
+                for connection in filter(_is_inherited, connections.all(initialized_only=True)):
+                    stack.enter_context(_own_session(connection))
+                return function(*args, **kwargs)
         context = copy_context()
         with ThreadPoolExecutor(1, "dhara-celery") as executor:
             future = executor.submit(lambda: context.run(function, *args, **kwargs))
@@ -41,3 +52,34 @@ def _is_on_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def _is_inherited(connection: Any) -> bool:
+    """If this process has begun an atomic block on its parent's session, its tasks belong to that transaction."""
+    return _inherited.get(connection.alias) == (connection.connection, connection.atomic_blocks)
+
+
+@contextmanager
+def _own_session(connection: Any) -> Iterator[None]:
+    """Let Django open a new session, but keep the connection object, since it may hold the current tenant."""
+    state = vars(connection).copy()
+    options = connection.settings_dict["OPTIONS"] | {"pool": None}  # the pool's sessions are the parent's too
+    connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
+    connection.connection, connection.in_atomic_block, connection.needs_rollback = None, False, False
+    connection.atomic_blocks = []
+    connection.close()  # this resets what the backend remembers about the session
+    try:
+        yield
+    finally:
+        connection.close()
+        vars(connection).update(state)
+
+
+def _record_inherited() -> None:
+    for connection in connections.all(initialized_only=True) if settings.configured else ():
+        if connection.vendor == "postgresql" and connection.connection is not None:
+            _inherited[connection.alias] = connection.connection, [*connection.atomic_blocks]
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_record_inherited)

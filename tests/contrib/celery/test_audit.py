@@ -431,6 +431,33 @@ with tempfile.NamedTemporaryFile() as file: ...
 if __name__ == "__main__": queue = multiprocessing.Queue()
 else: queue = multiprocessing.Queue()  # W143
 def shard(url): return hash(url)  # W143
+import atexit
+atexit.register(print)  # W143
+@atexit.register
+def clean_up(): ...  # W143
+if __name__ == "__main__": atexit.register(print)
+""",
+    "weak receivers": """
+    @signals.task_failure.connect  # W143
+    def tell(**named): ...
+    @signals.task_failure.connect(sender=add)  # W143
+    def tell_again(**named): ...
+    @signals.task_failure.connect(weak=False)
+    def kept(**named): ...
+    signals.task_failure.connect(kept)  # W143
+    signals.task_failure.connect(kept, retry=True)
+    signals.task_failure.connect(lambda **named: 0)  # W143
+    signals.task_failure.connect(Hook().notify)  # W143
+    hook = Hook()
+    signals.task_failure.connect(hook.notify)  # W143
+    signals.task_failure.connect(self.notify), signals.task_failure.connect(other)
+    signals.task_failure.connect(SHARED.notify), signals.task_failure.connect(count)
+    other.connect(lambda: 0)
+class Hook:
+    def notify(self, **named): ...
+SHARED = Hook()
+@signals.task_failure.connect
+def count(**named): ...
 """,
     "transactions": """
     with transaction.atomic():
@@ -790,3 +817,21 @@ def test_celerys_null_handlers_do_not_hide_a_tasks_errors(app, monkeypatch):
 def test_the_summary_says_which_priorities_run_first(app, settings, url, first):
     settings.CELERY_BROKER_URL = url
     assert f"Tasks with {first} priority numbers run first" in _summary({}).msg
+
+
+def test_reports_a_method_that_is_connected_for_several_objects(monkeypatch):
+    class Hook:
+        def notify(self, **named): ...
+
+    def reported():
+        return [each.msg for each in check_settings() if each.id == "dhara.W143"]
+
+    signal = celery.signals.task_failure
+    monkeypatch.setattr(signal, "receivers", {})
+    signal.connect(Hook().notify)
+    signal.connect(Hook().notify, dispatch_uid="pager")
+    signal.connect(Hook().notify, sender="other")
+    assert reported() == []
+    signal.connect(Hook().notify)
+    [message] = reported()
+    assert "Hook.notify() for several objects" in message

@@ -1,6 +1,7 @@
 """How a call is stored, and which arguments and request its function receives."""
 
 import asyncio
+import multiprocessing
 import pickle
 import re
 from datetime import UTC, date, datetime, time, timedelta
@@ -9,7 +10,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_dhara import Unique
 from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
@@ -279,6 +280,45 @@ def test_calls_work_in_async_functions(app, echo):
     steps = asyncio.run(view())
     run_all()
     assert steps.get() == 1
+
+
+def in_forks(function, count=3):
+    processes = [multiprocessing.get_context("fork").Process(target=function, daemon=True) for _ in range(count)]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join(30)
+        process.kill()
+    assert [process.exitcode for process in processes] == [0] * count
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_forked_processes_do_not_enqueue_on_the_connection_of_their_parent(echo):
+    def send():
+        inherited = connection.connection
+        assert [echo.delay().state for _ in range(5)] == ["PENDING"] * 5
+        (echo.s() | echo.s()).delay()
+        assert (connection.connection, connection.in_atomic_block) == (inherited, True)
+
+    with transaction.atomic():
+        echo.delay()
+        in_forks(send)
+        transaction.set_rollback(True)
+    assert Row.objects.count() == 3 * 7
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_process_can_roll_back_its_own_calls(echo):
+    @transaction.atomic
+    def send():
+        echo.delay()
+        transaction.set_rollback(True)
+
+    connection.ensure_connection()
+    in_forks(send, 1)
+    assert not Row.objects.exists()
 
 
 def test_every_call_passes_through_send_task_of_the_app():

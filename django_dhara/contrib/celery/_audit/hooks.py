@@ -10,7 +10,17 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 
 from django_dhara.contrib.celery import _lookup, _metadata, signals
-from django_dhara.contrib.celery._audit.module import SENDERS, Finding, Function, Module, is_a, layer_classes, method_of
+from django_dhara.contrib.celery._audit.module import (
+    SENDERS,
+    Finding,
+    Function,
+    Module,
+    argument_of,
+    is_a,
+    keywords_of,
+    layer_classes,
+    method_of,
+)
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.task import Context, Task
 from django_dhara.contrib.celery.result import AsyncResult
@@ -124,6 +134,30 @@ def check_late_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding
         yield Finding("W143", difference, remedy)
 
 
+def check_weak_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding]:
+    if node.attr != "connect" or not is_a(module.value(node.value), signals.Signal):
+        return
+    call = module.parent(node)
+    receiver: ast.AST | None = argument_of(call, 0, "receiver") if isinstance(call, ast.Call) else None
+    if receiver is None:  # a decorator, with or without arguments
+        use = module.parent(call) if isinstance(call, ast.Call) else call
+        receiver = use if isinstance(use, Function) else None
+    options = {name: module.value(value) for name, value in keywords_of(call).items()}
+    if receiver and options.get("weak", True) and not options.get("retry") and _is_temporary(module, receiver):
+        difference = "This receiver is called. Celery holds only a weak reference to it, and may have lost it at once."
+        yield Finding("W143", difference, "If Celery never called it, remove it. Otherwise, pass weak=False.")
+
+
+def _is_temporary(module: Module, receiver: ast.AST) -> bool:
+    """Return whether a function, or the object of a method, exists only in this expression or in a local variable."""
+    node = receiver.value if isinstance(receiver, ast.Attribute) else receiver
+    if isinstance(node, ast.Call | ast.Lambda):
+        return True
+    origin = module.origin(node)
+    is_created = isinstance(origin, Function | ast.Call | ast.Lambda)
+    return is_created and any(isinstance(each, Function) for each in module.ancestors(origin))
+
+
 RULES = (
     (ast.Call, check_early_result),
     (ast.Attribute, check_request_change),
@@ -133,4 +167,5 @@ RULES = (
     (ast.Subscript, check_header),
     (ast.Subscript | ast.Attribute, check_published_kwargs),
     (ast.Attribute, check_late_receiver),
+    (ast.Attribute, check_weak_receiver),
 )

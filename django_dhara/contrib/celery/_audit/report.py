@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from inspect import ismethod
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Info, Warning
 from django.utils.log import AdminEmailHandler
 
-from django_dhara.contrib.celery import _lookup, _options, _relay, _state
+from django_dhara.contrib.celery import _lookup, _options, _relay, _state, signals
 from django_dhara.contrib.celery._audit import calls, hooks, names, pickled, versions, workers
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.contrib.celery.app.task import Task
@@ -43,6 +45,7 @@ _GENERAL_DIFFERENCES = (
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
+    "A new child process imports the code that is on disk then, so restart workers right after you change it.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
     "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
@@ -86,6 +89,15 @@ def check_settings() -> Iterator[CheckMessage]:
         hint = "If the project has an app, import it in the project's __init__.py. There is no -A."
         yield Warning("Django imports no Celery app, so its configuration is not used.", hint=hint, id="dhara.W149")
     yield from _check_logging()
+    yield from _check_repeated_methods()
+
+
+def _check_repeated_methods() -> Iterator[CheckMessage]:
+    for signal in (each for each in vars(signals).values() if isinstance(each, signals.Signal)):
+        methods = Counter((key.__func__, sender) for key, sender in signal.receivers if ismethod(key))
+        for name in sorted(function.__qualname__ for (function, _), count in methods.items() if count > 1):
+            message = f"{signal.name} calls {name}() for several objects. Celery 5.6 calls it only for the first."
+            yield Warning(message, hint="If all of them should be called, give each a dispatch_uid.", id="dhara.W143")
 
 
 def _check_logging() -> Iterator[CheckMessage]:

@@ -58,6 +58,14 @@ def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
         yield Finding("W143", difference, "If tasks share it, use the database or the cache instead.")
 
 
+def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
+    uses = [node.func] if isinstance(node, ast.Call) else node.decorator_list
+    is_in_script = any(map(_is_main_guard, module.ancestors(node)))
+    if not is_in_script and any(_imported_path(module, each) == "atexit.register" for each in uses):
+        difference = "Each child process that exits calls this function, even while other children still run tasks."
+        yield Finding("W143", difference, "If it removes something that they share, connect it to worker_shutdown.")
+
+
 def _imported_path(module: Module, node: ast.expr) -> str:
     """Return the dotted path of an imported name or of its attribute, even if that module has not been loaded."""
     if isinstance(node, ast.Attribute):
@@ -144,6 +152,7 @@ RULES = (
     (ast.Attribute, check_worker_setup),
     (ast.Call | ast.Compare | ast.BinOp, check_command_line),
     (ast.Call, check_shared_by_fork),
+    (ast.Call | Function, check_exit_function),
     (ast.Attribute, check_process_name),
     (ast.Call, check_hash),
     (ast.Call, check_settings_module),
