@@ -325,8 +325,10 @@ def test_a_task_enqueued_by_another_task_records_its_parent(db):
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_forked_processes_generate_different_ids():
     new_id()
-    with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
-        random_parts = {pool.apply(new_id).bytes[-4:] for _ in range(3)}
+    random_parts = set()
+    for _ in range(3):
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            random_parts.add(pool.apply(new_id).bytes[-4:])
     assert len(random_parts) == 3
 
 
