@@ -134,6 +134,14 @@ def test_the_atomic_blocks_of_a_test_case_are_marked(db):
         assert [block._from_testcase for block in connection.atomic_blocks] == [True, False]
 
 
+@relies_on("Django", "_connection_pools", "contrib/celery/_blocking.py")
+def test_all_connections_share_one_dict_of_pools(own):
+    """A forked process must start with empty pools, without closing its parent's sessions."""
+    pooled = own.copy("pooled")
+    pooled.settings_dict |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": True}}
+    assert pooled.pool is type(own)._connection_pools.pop("pooled")
+
+
 @relies_on(
     "Django",
     "needs_rollback closed_in_transaction savepoint_ids savepoint savepoint_rollback rollback "

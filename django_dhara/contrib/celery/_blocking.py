@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from asyncio import get_running_loop
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +18,10 @@ from django.db import connections
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: In a forked process, the session and the atomic blocks of each connection that was open in the parent.
-_inherited: dict[str, tuple[Any, list[Any]]] = {}
+#: In a forked process, the state of each connection that was open in the parent.
+_inherited: dict[str, tuple[Any, ...]] = {}
+#: The parent's connection pools. They are neither used nor closed, because the parent still uses their sessions.
+_inherited_pools: list[Any] = []
 
 
 def blocking(function: Callable[P, R]) -> Callable[P, R]:
@@ -55,15 +58,19 @@ def _is_on_loop() -> bool:
 
 
 def _is_inherited(connection: Any) -> bool:
-    """If this process has begun an atomic block on its parent's session, its tasks belong to that transaction."""
-    return _inherited.get(connection.alias) == (connection.connection, connection.atomic_blocks)
+    """If this process manages a transaction on its parent's session, its tasks belong to that transaction."""
+    return _inherited.get(connection.alias) == _state_of(connection) and bool(connection.settings_dict["AUTOCOMMIT"])
+
+
+def _state_of(connection: Any) -> tuple[Any, ...]:
+    return connection.connection, connection.autocommit, *connection.atomic_blocks
 
 
 @contextmanager
 def _own_session(connection: Any) -> Iterator[None]:
     """Let Django open a new session, but keep the connection object, since it may hold the current tenant."""
     state = vars(connection).copy()
-    options = connection.settings_dict["OPTIONS"] | {"pool": None}  # the pool's sessions are the parent's too
+    options = connection.settings_dict["OPTIONS"] | {"pool": None}  # one call does not need a whole pool
     connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
     connection.connection, connection.in_atomic_block, connection.needs_rollback = None, False, False
     connection.atomic_blocks = []
@@ -78,7 +85,11 @@ def _own_session(connection: Any) -> Iterator[None]:
 def _record_inherited() -> None:
     for connection in connections.all(initialized_only=True) if settings.configured else ():
         if connection.vendor == "postgresql" and connection.connection is not None:
-            _inherited[connection.alias] = connection.connection, [*connection.atomic_blocks]
+            _inherited[connection.alias] = _state_of(connection)
+    if backend := sys.modules.get("django.db.backends.postgresql.base"):
+        pools = backend.DatabaseWrapper._connection_pools  # noqa: SLF001
+        _inherited_pools.extend(pools.values())
+        pools.clear()
 
 
 if hasattr(os, "register_at_fork"):

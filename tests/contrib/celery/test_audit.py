@@ -436,6 +436,7 @@ atexit.register(print)  # W143
 @atexit.register
 def clean_up(): ...  # W143
 if __name__ == "__main__": atexit.register(print)
+else: atexit.register(print)  # W143
 """,
     "weak receivers": """
     @signals.task_failure.connect  # W143
@@ -452,7 +453,7 @@ if __name__ == "__main__": atexit.register(print)
     signals.task_failure.connect(hook.notify)  # W143
     signals.task_failure.connect(self.notify), signals.task_failure.connect(other)
     signals.task_failure.connect(SHARED.notify), signals.task_failure.connect(count)
-    other.connect(lambda: 0)
+    other.connect(lambda: 0), signals.task_failure.connect(other.find("notify"))
 class Hook:
     def notify(self, **named): ...
 SHARED = Hook()

@@ -90,7 +90,7 @@ def test_a_negative_countdown_or_expiry_is_accepted(echo):
 
 
 def test_a_priority_may_be_given_as_text(echo):
-    assert row(echo.apply_async(priority="3")).priority == 3
+    assert [row(echo.apply_async(priority=text)).priority for text in ("3", "-1")] == [3, -1]
 
 
 def test_low_priority_numbers_run_first_if_the_broker_was_redis(echo, settings):
@@ -310,15 +310,43 @@ def test_forked_processes_do_not_enqueue_on_the_connection_of_their_parent(echo)
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-def test_a_forked_process_can_roll_back_its_own_calls(echo):
-    @transaction.atomic
+@pytest.mark.parametrize("begin", ["atomic", "set_autocommit", "setting"])
+def test_a_forked_process_can_roll_back_its_own_calls(echo, begin):
+    def send():
+        if begin == "atomic":
+            transaction.atomic().__enter__()
+        elif begin == "set_autocommit":
+            transaction.set_autocommit(False)
+        echo.delay()
+        assert Row.objects.count() == 1
+        connection.connection.rollback()
+
+    connection.close()
+    with mock.patch.dict(connection.settings_dict, AUTOCOMMIT=begin != "setting"):
+        connection.ensure_connection()
+        in_forks(send, 1)
+    connection.close()
+    assert not Row.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_process_does_not_use_the_pool_of_its_parent(echo):
     def send():
         echo.delay()
-        transaction.set_rollback(True)
+        assert connection.connection.info.backend_pid != parents_session
 
-    connection.ensure_connection()
-    in_forks(send, 1)
-    assert not Row.objects.exists()
+    connection.close()
+    with mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=0, OPTIONS={"pool": {"min_size": 1}}):
+        try:
+            connection.ensure_connection()
+            parents_session = connection.connection.info.backend_pid
+            connection.close()
+            in_forks(send, 1)
+            assert Row.objects.count() == 1
+        finally:
+            connection.close()
+            connection.close_pool()
 
 
 def test_every_call_passes_through_send_task_of_the_app():

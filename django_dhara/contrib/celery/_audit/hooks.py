@@ -145,17 +145,17 @@ def check_weak_receiver(module: Module, node: ast.Attribute) -> Iterator[Finding
     options = {name: module.value(value) for name, value in keywords_of(call).items()}
     if receiver and options.get("weak", True) and not options.get("retry") and _is_temporary(module, receiver):
         difference = "This receiver is called. Celery holds only a weak reference to it, and may have lost it at once."
-        yield Finding("W143", difference, "If Celery never called it, remove it. Otherwise, pass weak=False.")
+        yield Finding("W143", difference, "If Celery never called it, remove it. To keep it, pass weak=False.")
 
 
 def _is_temporary(module: Module, receiver: ast.AST) -> bool:
     """Return whether a function, or the object of a method, exists only in this expression or in a local variable."""
     node = receiver.value if isinstance(receiver, ast.Attribute) else receiver
-    if isinstance(node, ast.Call | ast.Lambda):
-        return True
     origin = module.origin(node)
-    is_created = isinstance(origin, Function | ast.Call | ast.Lambda)
-    return is_created and any(isinstance(each, Function) for each in module.ancestors(origin))
+    is_instance = isinstance(origin, ast.Call) and is_a(module.value(origin.func), type)
+    is_expression = origin is node and isinstance(node, ast.expr)
+    is_local = any(isinstance(each, Function) for each in module.ancestors(origin))
+    return (is_instance or isinstance(origin, Function | ast.Lambda)) and (is_expression or is_local)
 
 
 RULES = (

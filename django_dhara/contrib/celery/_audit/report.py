@@ -45,7 +45,7 @@ _GENERAL_DIFFERENCES = (
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
-    "A new child process imports the code that is on disk then, so restart workers right after you change it.",
+    "A new child process imports the code that is on disk then, so stop workers before you change it in place.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
     "Arguments and results are stored in the database, and the admin shows them (see REDACT).",

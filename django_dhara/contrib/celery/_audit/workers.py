@@ -51,18 +51,16 @@ def check_worker_setup(module: Module, node: ast.Attribute) -> Iterator[Finding]
 def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
     if not _SHARED_BY_FORK_RE.fullmatch(_imported_path(module, node.func)):
         return
-    path: list[Any] = [node, *module.ancestors(node)]
-    is_in_script = any(_is_main_guard(parent) and child in parent.body for child, parent in pairwise(path))
-    if not (is_in_script or any(isinstance(each, Function | ast.Lambda | ast.withitem) for each in path)):
+    is_local = any(isinstance(each, Function | ast.Lambda | ast.withitem) for each in module.ancestors(node))
+    if not (is_local or _is_in_script(module, node)):
         difference = f"Each child process has its own {method_of(node)}(), because children are not forks."
         yield Finding("W143", difference, "If tasks share it, use the database or the cache instead.")
 
 
 def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
     uses = [node.func] if isinstance(node, ast.Call) else node.decorator_list
-    is_in_script = any(map(_is_main_guard, module.ancestors(node)))
-    if not is_in_script and any(_imported_path(module, each) == "atexit.register" for each in uses):
-        difference = "Each child process that exits calls this function, even while other children still run tasks."
+    if any(_imported_path(module, each) == "atexit.register" for each in uses) and not _is_in_script(module, node):
+        difference = "Each child process that has run this line calls the function when it exits, while others go on."
         yield Finding("W143", difference, "If it removes something that they share, connect it to worker_shutdown.")
 
 
@@ -71,6 +69,11 @@ def _imported_path(module: Module, node: ast.expr) -> str:
     if isinstance(node, ast.Attribute):
         return f"{_imported_path(module, node.value)}.{node.attr}"
     return origin if isinstance(origin := module.origin(node), str) else ""
+
+
+def _is_in_script(module: Module, node: ast.AST) -> bool:
+    path: list[Any] = [node, *module.ancestors(node)]
+    return any(_is_main_guard(parent) and child in parent.body for child, parent in pairwise(path))
 
 
 def _is_main_guard(node: ast.AST) -> bool:
