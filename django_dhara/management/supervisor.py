@@ -10,7 +10,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic
@@ -43,6 +43,18 @@ class SupervisedWorker(Worker):
         """Handle the signal `INTERRUPT`."""
         self.on_signal()
         super().on_signal()
+
+
+def handle_rare_signals(stop: Callable[[], object]) -> None:
+    """Keep SIGHUP and SIGUSR1 from killing the process. Leave them alone if `nohup` or the project has set them.
+
+    Args:
+        stop: called for each SIGHUP. A terminal that closes may send two, so the second must not interrupt the drain.
+    """
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, lambda *_: stop())
+    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        signal.signal(signal.SIGUSR1, lambda *_: None)
 
 
 def stop_with(supervisor: int) -> None:
@@ -105,6 +117,7 @@ class Supervisor:
         """Supervise the workers until all have stopped. Returns 0 if all of them have stopped cleanly, or else 1."""
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, self._count_signal)
+        handle_rare_signals(lambda: None if self._signals else self._count_signal())
         try:
             while self._workers:
                 self._forward_signals()
@@ -143,7 +156,7 @@ class Supervisor:
             worker.plan_restart(code)
             return True
         # A signal kills a worker only while it starts, before it has claimed anything.
-        if code not in (0, -signal.SIGTERM, -signal.SIGINT) or (code and not self._signals):
+        if code not in (0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP) or (code and not self._signals):
             self._exit_code = 1
         return False
 

@@ -19,7 +19,10 @@ CLEANUP_SECONDS = 1.0
 #: which would take two system calls per run.
 forks: list[None] = []
 
-_DEFAULT_HANDLERS: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+_DEFAULT_HANDLERS: dict[int, Any] = {
+    signal.SIGINT: signal.default_int_handler,
+    **{getattr(signal, name): signal.SIG_DFL for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name)},
+}
 _thread = threading.local()
 
 

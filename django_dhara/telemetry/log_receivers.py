@@ -110,6 +110,8 @@ class EventFieldsFilter(logging.Filter):
         record.dhara_event = event.name
         for name, value in fields.items():
             setattr(record, log_lines.attribute_name(name), log_lines.to_log_value(value))
+        if record.exc_info == (None, None, None):  # the worker was lost; this would be printed as "NoneType: None"
+            record.exc_info = None
         fingerprint = fields.get("fingerprint")
         if (
             event is log_lines.TASK_DEAD

@@ -150,8 +150,9 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     until(lambda: servers["eu"].database.effects("sleep_long"))
     os.kill(worker_pid(servers["eu"]), signal.SIGTERM)
     command.says("is draining")  # a task of the schedule may be running too
-    command.signal(signal.SIGTERM)
+    command.signal(signal.SIGHUP)
     until(lambda: worker_pid(servers["us"]) is None)
+    command.signal(signal.SIGHUP)  # only SIGTERM and SIGINT count as a second signal
     assert "is releasing" not in command.log
     assert command.stop(60) == 0
     sleeper = "SELECT state, interrupted, failures FROM dhara_task WHERE function ~ 'sleep_long'"

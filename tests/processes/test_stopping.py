@@ -86,6 +86,20 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     assert other.lives
 
 
+def test_a_hangup_drains_the_worker_even_if_it_is_repeated(crew, database, tmp_path):
+    worker = crew.start()
+    task = database.add("hold", "held", str(tmp_path / "go"))
+    until(lambda: database.effects("held") == 1)
+    worker.signal(signal.SIGUSR1)
+    worker.signal(signal.SIGHUP)
+    worker.says("is draining: 1 running task")
+    worker.signal(signal.SIGHUP)
+    for_as_long_as(0.3, lambda: worker.lives)
+    (tmp_path / "go").touch()
+    assert worker.ends() == 0
+    assert (database.states(task), database.task(task)["interrupted"]) == (["COMPLETED"], 0)
+
+
 def test_functions_get_the_drain_time_and_nothing_new_starts(crew, database):  # C03
     worker = crew.start("--concurrency", "1")
     first = database.add("nap", "first", 1.5)

@@ -230,6 +230,16 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
     assert dead[0].dhara_fingerprint in dead[1].getMessage()
 
 
+def test_a_task_that_died_without_an_exception_has_no_empty_traceback(db, caplog):
+    result = tasks.fail.using(max_attempts=1).enqueue()
+    run_all()
+    result.refresh()
+    caplog.clear()
+    task_finished.send(DharaBackend, task_result=result)  # as after a rescue
+    assert "state=FAILED" in caplog.text
+    assert "NoneType" not in caplog.text
+
+
 def test_every_failure_is_logged_outside_a_worker(db, caplog):
     caplog.set_level(logging.INFO, "django_dhara")
     signals.summaries_enabled.clear()

@@ -26,7 +26,7 @@ from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.management import console, flags, reload, worker_flags
-from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
+from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, handle_rare_signals, stop_with
 from django_dhara.run.forks import run_exit_functions
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
@@ -126,6 +126,7 @@ class Command(flags.Command):
             # startup would be missed, and a signal during shutdown would change the exit code.
             for signum in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(signum, lambda *_: worker.on_signal())
+            handle_rare_signals(lambda: None if worker.was_signaled else worker.on_signal())
         if isinstance(worker, SupervisedWorker):
             signal.signal(INTERRUPT, worker.interrupt)
         registry.discover()

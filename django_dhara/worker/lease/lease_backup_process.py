@@ -27,7 +27,7 @@ ROW = struct.Struct("16sqd")
 #: a handler ignores this signal.
 SIGNAL = signal.SIGURG
 #: A supervisor may send these signals to the whole process group, but this process is still needed during the drain.
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 #: How long to wait for the worker to respond to the signal, and how long to wait before retrying a failed renewal.
 RESPONSE_SECONDS, RETRY_SECONDS = 1.0, 0.5
 #: A dummy worker id to use for renewals. With the real id, a renewal would also count as the worker's heartbeat. That
