@@ -21,6 +21,7 @@ from django.urls import get_resolver
 
 from django_dhara.contrib.celery import _loading, _state, signals
 from django_dhara.contrib.celery.app import Celery
+from django_dhara.tasks import sources
 
 _STAND_IN_HINT = "Call stand_in_for_celery() at the top of the project's __init__.py"
 _STAND_IN_ALTERNATIVE = "Alternatively, call stand_in_for_celery() at the top of the project's __init__.py."
@@ -86,7 +87,10 @@ def imported_modules() -> list[str]:
 
 
 def find_celery_only_parts(module_name: str) -> list[str]:
-    return sorted(set(filter(_CELERY_ONLY_RE.match, iter_used_paths(parse_library(module_name)))))
+    tree = parse_library(module_name)
+    is_ours = sources.imported_names([*ast.walk(tree)]).get("celery") == __package__
+    paths = iter_used_paths(tree, skipped_owner="celery" if is_ours else "")
+    return sorted(set(filter(_CELERY_ONLY_RE.match, paths)))
 
 
 def parse_library(module_name: str) -> ast.Module:
@@ -102,7 +106,7 @@ def parse_library(module_name: str) -> ast.Module:
     return ast.Module([], [])
 
 
-def iter_used_paths(tree: ast.AST) -> Iterator[str]:
+def iter_used_paths(tree: ast.AST, skipped_owner: str = "") -> Iterator[str]:
     """Yield the dotted paths that the code imports or uses, apart from those that are only for type checkers."""
     nodes = [tree]
     while nodes:
@@ -114,7 +118,7 @@ def iter_used_paths(tree: ast.AST) -> Iterator[str]:
                 yield from (f"{module}.{each.name}" for each in names)
             case ast.Import(names):
                 yield from (each.name for each in names)
-            case ast.Attribute(ast.Name(owner), name):
+            case ast.Attribute(ast.Name(owner), name) if owner != skipped_owner:
                 yield f"{owner}.{name}"
         nodes += ast.iter_child_nodes(node)
 

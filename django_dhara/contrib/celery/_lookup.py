@@ -24,6 +24,7 @@ from django_dhara.states import QUEUED, State
 
 if TYPE_CHECKING:
     from django_dhara.backend import QueueBackend
+    from django_dhara.models import Task as Row
     from django_dhara.models import TaskQuerySet
     from django_dhara.results import TaskResult
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 _HAS_KEYED_FUNCTION = f"""function = ANY (ARRAY(
     WITH RECURSIVE {skip_scan("keyed", "dhara_task", "function", "idempotency_key IS NOT NULL")}
     SELECT function FROM keyed))"""
+_HAS_CELERY_ID = f"""dhara_task.id = ANY (%s::uuid[] || ARRAY(
+    SELECT id FROM dhara_task WHERE {_HAS_KEYED_FUNCTION} AND idempotency_key = ANY (%s::text[])))"""
 
 
 def get_backend(alias: str | None = None) -> QueueBackend:
@@ -68,6 +71,11 @@ def memory_store() -> Any:
     return backend.memory
 
 
+def decode_id(task_id: Any) -> Any:
+    """Projects often keep ids in Redis, whose client returns bytes."""
+    return task_id.decode(errors="replace") if isinstance(task_id, bytes) else task_id
+
+
 def make_idempotency_key(task_id: object) -> str:
     """Return the idempotency key under which a custom task id is stored."""
     return f"celery:{payload.plain(task_id)}"
@@ -75,11 +83,12 @@ def make_idempotency_key(task_id: object) -> str:
 
 def find(task_id: object) -> TaskResult | None:
     """Return the task with this Celery id. Once a task has ended, a later call may have taken over its id."""
-    result = find_row(task_id)
-    if result is None or result.is_finished:
-        for row in _find_by_custom_id(task_id):
-            return find_row(row.id) or result
-    return result
+    if uses_database():
+        found = {row.idempotency_key == make_idempotency_key(task_id): result for row, result in _read([task_id])}
+        own, successor = found.get(False), found.get(True)
+    else:
+        own, successor = find_row(task_id), next((find_row(row.id) for row in _find_by_custom_id(task_id)), None)
+    return own if own and not own.is_finished else successor or own
 
 
 def find_row(id_: object) -> TaskResult | None:
@@ -102,14 +111,19 @@ def find_all(task_ids: Collection[object]) -> Iterator[TaskResult]:
     """Return the tasks that have one of these Celery ids, either as the id of their row or as a custom id."""
     if not uses_database():
         return filter(None, map(find, task_ids))
+    return (result for _, result in _read(task_ids))
+
+
+def _read(task_ids: Collection[object]) -> Iterator[tuple[Row, TaskResult]]:
+    """Read the tasks in one statement, because status pages do this for each attribute of a result."""
+    from django_dhara.results import read_results
+
     row_ids = []
     for task_id in task_ids:
         with suppress(ValueError):
             row_ids.append(UUID(str(task_id)))
-    from django_dhara.results import read_results
-
-    rows = task_queryset().filter(id__in=[*row_ids, *(row.id for row in _find_by_custom_id(*task_ids))])
-    return (result for _, result in read_results(rows))
+    has_id = RawSQL(_HAS_CELERY_ID, (row_ids, [*map(make_idempotency_key, task_ids)]), BooleanField())  # noqa: S611
+    return read_results(task_queryset().filter(has_id))
 
 
 def has_started(result: TaskResult) -> bool:
@@ -170,12 +184,12 @@ def was_terminated(task: str) -> bool:
     return uses_database() and task_queryset().filter(was_running, id=task).exists()
 
 
-def _find_by_custom_id(*task_ids: object) -> Any:
-    keys = {*map(make_idempotency_key, task_ids)}
+def _find_by_custom_id(task_id: object) -> Any:
+    key = make_idempotency_key(task_id)
     if not uses_database():
-        return [entry for entry in memory_store().entries if entry.claim.idempotency_key in keys]
+        return [entry for entry in memory_store().entries if entry.claim.idempotency_key == key]
     has_keyed_function = RawSQL(_HAS_KEYED_FUNCTION, (), BooleanField())  # noqa: S611
-    return task_queryset().filter(has_keyed_function, idempotency_key__in=keys).only("id")
+    return task_queryset().filter(has_keyed_function, idempotency_key=key)
 
 
 def iter_successors(result: TaskResult, *, skip_pruned: bool = False) -> Iterator[TaskResult]:

@@ -17,7 +17,7 @@ from django_dhara.compat import signature
 from django_dhara.contrib.celery import _values
 from django_dhara.contrib.celery.exceptions import Ignore, Retry
 from django_dhara.contrib.celery.utils.time import get_exponential_backoff_interval
-from django_dhara.errors import Cancel, ChildDied, Discard, Snooze
+from django_dhara.errors import Cancel, ChildDied, Discard, Snooze, TaskTimeout, WaitTimeout
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery._request import Context
@@ -39,6 +39,12 @@ def max_attempts(task: Task) -> int:
     return MAX_ATTEMPTS if retries is None else int(min(max(retries, 0) + 1, MAX_ATTEMPTS))
 
 
+def _matches_only_as_os_error(error: BaseException, classes: Sequence[type]) -> bool:
+    """Dhara's timeouts derive from Python's `TimeoutError`, and thus from `OSError`. Celery's do not."""
+    other_classes = tuple(each for each in classes if each not in (OSError, TimeoutError))
+    return isinstance(error, TaskTimeout | WaitTimeout) and not isinstance(error, other_classes)
+
+
 def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
     """Wrap the task's function so that it retries on the exceptions in `autoretry_for`."""
     function = task.run
@@ -49,6 +55,8 @@ def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
             return function(*args, **kwargs)
         except tuple(task.autoretry_for) as error:
             if isinstance(error, (Retry, Ignore, Cancel, Discard, Snooze, *task.dont_autoretry_for)):
+                raise
+            if _matches_only_as_os_error(error, task.autoretry_for):
                 raise
             options = dict(task.retry_kwargs or {})
             if task.retry_backoff:

@@ -65,7 +65,8 @@ class AsyncResult:
 
     @map_keywords(task_id="id", task_name=None)
     def __init__(self, id: str, backend: Any = None, app: Any = None, parent: Any = None) -> None:
-        self.id, self.parent = id, parent
+        self.id: str = _lookup.decode_id(id)
+        self.parent = parent
 
     def __str__(self) -> str:
         return str(self.id)
@@ -294,7 +295,7 @@ class AsyncResult:
 @blocking
 def revoke_all(task_ids: Sequence[object], *, terminate: bool) -> None:
     """Revoke many tasks at once, so that workers have little time to start them; see `AsyncResult.revoke`."""
-    for chunk in chunks(task_ids, 1000):
+    for chunk in chunks([*map(_lookup.decode_id, task_ids)], 1000):
         successors = (_lookup.iter_successors(each, skip_pruned=True) for each in _lookup.find_all(chunk))
         found = [row for each in successors for row in each]
         rows = [row for row in found if not row.is_finished]

@@ -460,6 +460,18 @@ SHARED = Hook()
 @signals.task_failure.connect
 def count(**named): ...
 """,
+    "caught classes": """
+    from django_dhara.contrib.celery.exceptions import TimeoutError as Late
+    try: AsyncResult(other).get(timeout=1)
+    except OSError: ...  # W143
+    except (KeyError, TimeoutError): ...  # W143
+    except exceptions.CeleryError: ...  # W143
+    except exceptions.Terminated: ...  # W143
+    except (exceptions.TimeoutError, Late, exceptions.TaskRevokedError): ...
+    except: ...
+    try: other.get()
+    except OSError: ...
+""",
     "transactions": """
     with transaction.atomic():
         result = add.delay()

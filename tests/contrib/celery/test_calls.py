@@ -16,6 +16,7 @@ from django_dhara import Unique
 from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
 from django_dhara.contrib.celery.exceptions import EncodeError, NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.errors import WaitTimeout
 from django_dhara.models import Task as Row
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
@@ -280,6 +281,35 @@ def test_calls_work_in_async_functions(app, echo):
     steps = asyncio.run(view())
     run_all()
     assert steps.get() == 1
+
+
+def test_an_id_may_be_bytes(app, echo):
+    done, revoked = echo.delay(1), echo.apply_async(task_id="own")
+    app.control.revoke(b"own")
+    run_all()
+    assert (AsyncResult(done.id.encode()).get(), revoked.state) == (1, "REVOKED")
+
+
+@pytest.mark.parametrize("task_id", [None, "own"])
+def test_a_state_is_read_in_one_query(echo, task_id, django_assert_num_queries):
+    result = echo.apply_async(task_id=task_id)
+    for state in "PENDING", "SUCCESS":
+        with django_assert_num_queries(1):
+            assert result.state == state
+        run_all()
+
+
+@pytest.mark.parametrize(("caught", "runs"), [(OSError, 1), (TimeoutError, 1), (Exception, 2), (WaitTimeout, 2)])
+def test_a_timeout_of_get_is_not_retried_as_an_os_error(app, caught, runs):
+    calls = []
+
+    @app.task(autoretry_for=[caught], max_retries=1, default_retry_delay=0)
+    def wait():
+        calls.append(1)
+        AsyncResult("unknown").get(timeout=0)
+
+    assert wait.apply().failed()
+    assert len(calls) == runs
 
 
 def in_forks(function, count=3):

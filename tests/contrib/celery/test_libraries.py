@@ -354,6 +354,11 @@ def test_the_source_check_reports_a_library_that_adds_a_type_to_kombu(library, s
     assert about_the_library() == [expected] * is_reported
 
 
+def test_the_source_check_accepts_a_library_that_has_changed_its_import(library):
+    library("from django_dhara.contrib import celery\ncelery.exceptions.TimeoutError")
+    assert about_the_library() == []
+
+
 @pytest.mark.parametrize("source", ["celery (", "if TYPE_CHECKING: from celery import current_app"])
 def test_the_source_check_skips_imports_for_type_checkers_and_modules_that_it_cannot_read(library, monkeypatch, source):
     library(source)

@@ -36,9 +36,10 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Context, Task
-from django_dhara.contrib.celery.exceptions import Retry
+from django_dhara.contrib.celery.exceptions import Retry, Terminated
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.contrib.celery.schedules import crontab
+from django_dhara.errors import WaitTimeout
 
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
@@ -46,6 +47,7 @@ _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, can
 _PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
 _SETS_CONTEXT = (decimal.setcontext, set_script_prefix)
 _DATABASE_ERROR_RE = re.compile(r"(?<!kombu.exceptions.)\b(Data|Database|Integrity|Operational)Error\b")
+_OS_ERRORS = {"EnvironmentError", "IOError", "OSError", "TimeoutError"}
 _WRITES = {"bulk_create", "create", "save"}
 _WITH_SAVEPOINT = {"get_or_create", "update_or_create"}
 _INSPECTIONS = {
@@ -217,10 +219,9 @@ def check_late_change(module: Module, node: ast.Call | ast.Subscript) -> Iterato
         return
     ancestors = list(module.ancestors(node))
     loops = (each for each in ancestors if isinstance(each, ast.For) and ast.unparse(each.target) == changed.id)
-    scope = next((each for each in ancestors if isinstance(each, Function)), ancestors[-1])
-    earlier = [each for each in ast.walk(scope) if isinstance(each, ast.Name) and each.lineno < node.lineno]
+    first_line = next((each.lineno for each in ancestors if isinstance(each, Function)), 0)
     for name in (changed.id, *(ast.unparse(loop.iter) for loop in loops)):
-        uses = [each for each in earlier if each.id == name]
+        uses = [each for each in module.uses[name] if first_line <= each.lineno < node.lineno]
         assignments: list[Any] = [module.parent(each) for each in uses if isinstance(each.ctx, ast.Store)]
         assigned_at = max((_last_line(each) for each in assignments), default=0)
         if any(each.lineno > assigned_at and _is_in_kept_flow(module, each) for each in uses):
@@ -288,9 +289,7 @@ def check_listeners(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_wait(module: Module, node: Any) -> Iterator[Finding]:
-    if method_of(node) not in ("get", "wait", "join") or not is_a(module.owner(node), AsyncResult | ResultSet):
-        return
-    if not _enqueues(module, enqueue := module.origin(node.func.value)):
+    if not (_waits(module, node) and _enqueues(module, enqueue := module.origin(node.func.value))):
         return
     if is_a(task := module.owner(enqueue), Task) and _sending.ignores_result(task, keywords_of(enqueue)):
         difference = "This waits for the result despite ignore_result. Celery returns None at once."
@@ -334,7 +333,7 @@ def check_atomic_class(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
-    database = _lookup.get_backend().settings.database
+    database = module.database
     is_appended = method_of(node) in ("append", "insert") and "execute_wrappers" in ast.unparse(node.func)
     if is_appended or method_of(node) == "execute_wrapper":
         difference = f"Enqueues and results are queries on {database!r}, so they pass through its execute wrappers."
@@ -461,6 +460,30 @@ def check_soft_limit(module: Module, node: ast.ExceptHandler) -> Iterator[Findin
         yield Finding("W143", difference, f"{_USE_PROCESSES} For slow queries, set PostgreSQL's statement_timeout.")
 
 
+def check_caught_class(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
+    caught = getattr(node.type, "elts", [node.type])
+    names = {getattr(each, "attr", None) or getattr(each, "id", None) for each in caught if not _is_alias(module, each)}
+    if "Terminated" in names and any(module.value(each) is Terminated for each in caught):
+        difference = "Terminated is the same class as TaskRevokedError, so it also catches tasks that never started."
+        yield Finding("W143", difference, "To tell them apart, check `result.native.last_attempted_at`.")
+    calls = (each for statement in module.parent(node).body for each in ast.walk(statement))
+    if not names & {*_OS_ERRORS, "CeleryError", "TaskError"} or not any(_waits(module, each) for each in calls):
+        return
+    if names & _OS_ERRORS:
+        difference = "This also catches Celery's TimeoutError and TimeLimitExceeded, which are now OSErrors."
+    else:
+        difference = "This no longer catches Celery's TimeoutError and TaskRevokedError."
+    yield Finding("W143", difference, "Catch those by name, in an earlier `except` clause.")
+
+
+def _is_alias(module: Module, node: ast.AST) -> bool:
+    return module.value(node) is WaitTimeout  # Celery's TimeoutError, as opposed to Python's
+
+
+def _waits(module: Module, node: ast.AST) -> bool:
+    return method_of(node) in ("get", "wait", "join") and is_a(module.owner(node), AsyncResult | ResultSet)
+
+
 def check_exit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
     if node.type and "SystemExit" in ast.unparse(node.type) and _is_in_task(module, node):
         difference = (
@@ -529,7 +552,7 @@ def _transactions(module: Module, node: ast.AST) -> set[ast.AST]:
             found.add(block)
         if isinstance(block, Function):
             is_view = "request" in (each.arg for each in block.args.args[:2]) and not module.task_decorator(block)
-            is_atomic = connections.settings[_lookup.get_backend().settings.database]["ATOMIC_REQUESTS"]
+            is_atomic = connections.settings[module.database]["ATOMIC_REQUESTS"]
             if is_view and is_atomic and not uses(block.decorator_list, transaction.non_atomic_requests):
                 found.add(block)
         if isinstance(block, Function | ast.Lambda):
@@ -565,6 +588,7 @@ RULES = (
     (ast.Attribute, check_hostname),
     (ast.Subscript | ast.FormattedValue, check_shortened_id),
     (ast.ExceptHandler, check_soft_limit),
+    (ast.ExceptHandler, check_caught_class),
     (ast.ExceptHandler, check_exit),
     (ast.Attribute | ast.Call, check_threads),
     (ast.Call, check_lasting_setup),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, reduce
@@ -19,7 +20,7 @@ from types import FunctionType, ModuleType, UnionType
 from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from django_dhara.compat import signature
-from django_dhara.contrib.celery import _relay, _state, canvas
+from django_dhara.contrib.celery import _lookup, _relay, _state, canvas
 from django_dhara.contrib.celery.app import Celery, shared_task
 from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Context, Task
@@ -101,7 +102,8 @@ class Module:
     def __init__(self, name: str, path: Path, source: str) -> None:
         self.name, self._tree = name, sources.parse(source)
         self._package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-        _expand_partials(self._tree)
+        if "partial" in source:
+            _expand_partials(self._tree)
         self._parents = {child: node for node in ast.walk(self._tree) for child in ast.iter_child_nodes(node)}
         self.nodes = list(self._parents)
         #: The attributes that the file sets on any object.
@@ -109,6 +111,7 @@ class Module:
             node.attr for node in self.nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         }
         self._values: dict[ast.AST, Any] = {}
+        self._origins: dict[ast.AST, Any] = {}
         #: For each scope and name, the nodes that bind it. For an import, this is the dotted path.
         self._bindings: dict[tuple[ast.AST, str], list[Any]] = {}
         for node in self.nodes:
@@ -124,19 +127,42 @@ class Module:
                 found.setdefault(self.origin(part), []).append(call)
         return found
 
+    @cached_property
+    def uses(self) -> defaultdict[str, list[ast.Name]]:
+        """The places where each name appears."""
+        found = defaultdict(list)
+        for node in self.nodes:
+            if isinstance(node, ast.Name):
+                found[node.id].append(node)
+        return found
+
+    @cached_property
+    def database(self) -> str:
+        """The alias of the queue's database."""
+        return _lookup.get_backend().settings.database
+
     def parent(self, node: ast.AST) -> Any:
         return self._parents.get(node)
 
     def ancestors(self, node: ast.AST) -> Iterator[Any]:
-        while node := self.parent(node):
-            yield node
+        parent = self._parents.get(node)
+        while parent:
+            yield parent
+            parent = self._parents.get(parent)
 
     def class_around(self, node: ast.AST) -> ast.ClassDef | None:
         return next((each for each in self.ancestors(node) if isinstance(each, ast.ClassDef)), None)
 
     def origin(self, node: Any) -> Any:
         """For a variable, return what was last assigned to it above this line. Return any other node as it is."""
-        for scope in self._scopes(node) if isinstance(node, ast.Name) else ():
+        if not isinstance(node, ast.Name):
+            return node
+        if node not in self._origins:
+            self._origins[node] = self._find_origin(node)
+        return self._origins[node]
+
+    def _find_origin(self, node: ast.Name) -> Any:
+        for scope in self._scopes(node):
             if bindings := self._bindings.get((scope, node.id)):
                 above = [each for each in bindings if getattr(each, "end_lineno", 0) < node.lineno]
                 return max(above or bindings, key=lambda each: getattr(each, "lineno", 0))

@@ -155,6 +155,7 @@ def check_method(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         remedy = next(filter(None, (ATTRIBUTE_HINTS.get(base.__name__, {}).get(node.name) for base in ours)), None)
         if not remedy and any(method_of(each) == node.name and _is_on_super(each) for each in ast.walk(node)):
             remedy = f"Move its code to a public method or property of {ours[0].__name__}."
+            remedy += " Every read of the task passes through `native`." if AsyncResult in ours else ""
     if remedy:
         yield Finding("W142", f"django_dhara never calls {node.name}().", remedy)
 

@@ -288,7 +288,7 @@ class Control:
         self, task_id: Any, destination: Any = None, terminate: bool = False, signal: Any = None, **options: Any
     ) -> None:
         """Cancel a task, or a list of them; see `AsyncResult.revoke`."""
-        is_list = isinstance(task_id, Iterable) and not isinstance(task_id, str)
+        is_list = isinstance(task_id, Iterable) and not isinstance(task_id, str | bytes)
         revoke_all([*task_id] if is_list else [task_id], terminate=terminate)
 
     def terminate(self, task_id: Any, destination: Any = None, signal: Any = None, **options: Any) -> None:
