@@ -10,7 +10,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic
@@ -18,6 +18,7 @@ from time import monotonic
 from django.utils import autoreload
 
 from django_dhara.health.heartbeat_file import HeartbeatFile
+from django_dhara.run import hangup
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import Worker
 
@@ -43,18 +44,6 @@ class SupervisedWorker(Worker):
         """Handle the signal `INTERRUPT`."""
         self.on_signal()
         super().on_signal()
-
-
-def handle_rare_signals(stop: Callable[[], object]) -> None:
-    """Keep SIGHUP and SIGUSR1 from killing the process. Leave them alone if `nohup` or the project has set them.
-
-    Args:
-        stop: called for each SIGHUP. A terminal that closes may send two, so the second must not interrupt the drain.
-    """
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
-        signal.signal(signal.SIGHUP, lambda *_: stop())
-    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
-        signal.signal(signal.SIGUSR1, lambda *_: None)
 
 
 def stop_with(supervisor: int) -> None:
@@ -112,12 +101,14 @@ class Supervisor:
         self._workers = [_WorkerProcess(backend, words) for backend, words in arguments.items()]
         self._is_burst, self._heartbeat, self._worker_heartbeats = burst, heartbeat, worker_heartbeats
         self._signals = self._forwarded_signals = self._exit_code = 0
+        #: Whether the only signal so far was SIGHUP, after which SIGTERM does not count as a second one.
+        self._has_only_hung_up = False
 
     def run(self) -> int:
         """Supervise the workers until all have stopped. Returns 0 if all of them have stopped cleanly, or else 1."""
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, self._count_signal)
-        handle_rare_signals(lambda: None if self._signals else self._count_signal())
+        hangup.handle_signals(self._hang_up)
         try:
             while self._workers:
                 self._forward_signals()
@@ -130,7 +121,12 @@ class Supervisor:
         return self._exit_code
 
     def _count_signal(self, *_: object) -> None:
-        self._signals += 1
+        self._signals += not self._has_only_hung_up
+        self._has_only_hung_up = False
+
+    def _hang_up(self) -> None:
+        if not self._signals:
+            self._signals, self._has_only_hung_up = 1, True
 
     def _forward_signals(self) -> None:
         while self._forwarded_signals < self._signals:

@@ -10,6 +10,7 @@ One run:
     interrupts.py        raises soft timeouts, timeouts and cancellations in a function
     isolation.py         cleans up between two runs
     forks.py             resets the signal handlers of a process that a function forks
+    hangup.py            handles SIGHUP and a closed terminal
     stacks.py            shows where a function is
 
 Where it runs:

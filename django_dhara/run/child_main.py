@@ -38,7 +38,7 @@ from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import announcements, child_gate, execution, interrupts, isolation, stacks
+from django_dhara.run import announcements, child_gate, execution, hangup, interrupts, isolation, stacks
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run, Stop
@@ -87,6 +87,7 @@ def main(socket: int, gate: int | None = None) -> None:
     # Ignore signals sent to the whole process group, because the parent decides when the child stops.
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, lambda *_: None)
+    hangup.handle_signals()
     registry.discover()
     isolation.watch_connections()
     capture.install()
@@ -343,6 +344,7 @@ class Child:
     def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
         run.at_risk = at_risk
         if stopping:
+            hangup.leave_closed_terminal()  # a child has its own session, so it gets no SIGHUP
             run.stop_reasons |= {Stop.DRAINING}
         if should_stop and not run.canceled:
             run.stop_reasons |= {Stop.CANCELED}

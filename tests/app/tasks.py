@@ -117,6 +117,14 @@ def hold(name, path):
     return name
 
 
+@task(takes_context=True)
+def print_when_stopping(context, name):
+    mark(name)
+    while not context.stopping:
+        time.sleep(0.01)
+    print("stopping", flush=True)
+
+
 @task
 def spin(name, seconds):
     """Keeps a processor busy."""

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Crew
 from tests.support.servers import an_own_server
 
@@ -152,8 +152,9 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     command.says("is draining")  # a task of the schedule may be running too
     command.signal(signal.SIGHUP)
     until(lambda: worker_pid(servers["us"]) is None)
-    command.signal(signal.SIGHUP)  # only SIGTERM and SIGINT count as a second signal
-    assert "is releasing" not in command.log
+    command.signal(signal.SIGHUP)
+    command.signal(signal.SIGTERM)  # the first that counts
+    for_as_long_as(0.3, lambda: "is releasing" not in command.log)
     assert command.stop(60) == 0
     sleeper = "SELECT state, interrupted, failures FROM dhara_task WHERE function ~ 'sleep_long'"
     assert servers["eu"].database.rows(sleeper) == [("PENDING", 1, 0)]

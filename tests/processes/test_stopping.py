@@ -15,6 +15,7 @@ from django_dhara.compat import task_backends
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from example_project.localdb.place import PROJECT
+from tests.support.children import children_of
 from tests.support.polling import for_as_long_as, until
 
 SLOW = pytest.mark.slow
@@ -86,18 +87,37 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     assert other.lives
 
 
-def test_a_hangup_drains_the_worker_even_if_it_is_repeated(crew, database, tmp_path):
-    worker = crew.start()
+@pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "1"), marks=SLOW)])
+def test_a_hangup_drains_the_worker_and_does_not_count_as_a_signal(crew, database, tmp_path, flags):
+    worker = crew.start(*flags)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
-    worker.signal(signal.SIGUSR1)
-    worker.signal(signal.SIGHUP)
+    children = children_of(worker)
+    assert children or not flags
+    for pid in worker.pid, *children:
+        os.kill(pid, signal.SIGUSR1)
+        os.kill(pid, signal.SIGHUP)
     worker.says("is draining: 1 running task")
     worker.signal(signal.SIGHUP)
+    worker.signal(signal.SIGTERM)
     for_as_long_as(0.3, lambda: worker.lives)
     (tmp_path / "go").touch()
     assert worker.ends() == 0
-    assert (database.states(task), database.task(task)["interrupted"]) == (["COMPLETED"], 0)
+    assert (database.states(task), unharmed(database.task(task))) == (["COMPLETED"], True)
+    assert database.task(task)["interrupted"] == 0
+
+
+@pytest.mark.parametrize("flags", [("--reload",), pytest.param(("--processes", "1"), marks=SLOW)])
+def test_a_worker_drains_and_exits_when_its_terminal_is_closed(crew, database, flags):
+    terminal, device = os.openpty()
+    in_terminal = ("sh", "-c", f'exec "$@" <>{os.ttyname(device)} >&0 2>&0', "sh")
+    worker = crew.run("dhara_worker", *flags, prefix=in_terminal)
+    task = database.add("print_when_stopping", "started", max_attempts=1)
+    until(lambda: database.effects("started") == 1, 30)
+    os.close(device)
+    os.close(terminal)
+    assert worker.ends() == 0
+    assert database.states(task) == ["COMPLETED"]
 
 
 def test_functions_get_the_drain_time_and_nothing_new_starts(crew, database):  # C03

@@ -84,7 +84,8 @@ def make_idempotency_key(task_id: object) -> str:
 def find(task_id: object) -> TaskResult | None:
     """Return the task with this Celery id. Once a task has ended, a later call may have taken over its id."""
     if uses_database():
-        found = {row.idempotency_key == make_idempotency_key(task_id): result for row, result in _read([task_id])}
+        oldest_first = sorted(_read([task_id]), key=lambda pair: pair[0].id)
+        found = {row.idempotency_key == make_idempotency_key(task_id): result for row, result in oldest_first}
         own, successor = found.get(False), found.get(True)
     else:
         own, successor = find_row(task_id), next((find_row(row.id) for row in _find_by_custom_id(task_id)), None)

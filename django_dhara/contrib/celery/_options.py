@@ -205,9 +205,8 @@ def _routing_options(task: Task, options: Mapping[str, Any]) -> dict[str, Any]:
         name = str.__str__(queue) if isinstance(queue, str) else getattr(queue, "name", queue)
         routing["queue_name"] = "default" if name == "celery" else name
     if (priority := options.get("priority")) is not None:
-        if (
-            isinstance(priority, str) and priority.strip().removeprefix("-").isdecimal()
-        ):  # often from an environment variable
+        # Text often comes from an environment variable.
+        if isinstance(priority, str) and priority.strip().removeprefix("-").isdecimal():
             priority = int(priority)
         routing["priority"] = priority_sign(task) * min(priority, 100) if isinstance(priority, int) else priority
     return routing

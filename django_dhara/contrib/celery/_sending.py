@@ -208,6 +208,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     if not position.retry_of and (retry := _find_bypassed_retry(task, raw_options)):
         return retry
     options = _options.given_options(_options.without_keys(raw_options, "dhara_place"))
+    if "task_id" in options:
+        options["task_id"] = _lookup.decode_id(options["task_id"])
     if position.retry_of and options.get("task_id") == position.continues:
         del options["task_id"]  # the retry inherits it, and several retries may share it
     route = _options.find_route(task, (args, kwargs, options))

@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import sys
+from functools import partial
 from typing import Any, NoReturn
 from urllib.parse import quote
 
@@ -26,7 +27,8 @@ from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.management import console, flags, reload, worker_flags
-from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, handle_rare_signals, stop_with
+from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
+from django_dhara.run import hangup
 from django_dhara.run.forks import run_exit_functions
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
@@ -126,7 +128,7 @@ class Command(flags.Command):
             # startup would be missed, and a signal during shutdown would change the exit code.
             for signum in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(signum, lambda *_: worker.on_signal())
-            handle_rare_signals(lambda: None if worker.was_signaled else worker.on_signal())
+            hangup.handle_signals(partial(self._hang_up, worker))
         if isinstance(worker, SupervisedWorker):
             signal.signal(INTERRUPT, worker.interrupt)
         registry.discover()
@@ -137,12 +139,17 @@ class Command(flags.Command):
         if options["metrics_port"] is not None:
             self._serve_metrics(worker, options["metrics_host"], options["metrics_port"])
         code = self._run(worker)
-        if reloader is not None:
+        if reloader is not None and self._reloads:
             _restart_if_changed(reloader, worker, code)
         self._report(log_lines.WORKER_STOPPED, worker=worker.registration.name, exit_code=code)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             _end_process(code)
         return code
+
+    def _hang_up(self, worker: Worker) -> None:
+        """Drain without counting a signal, because systemd can send SIGHUP together with SIGTERM."""
+        self._reloads = False
+        worker.stop()
 
     def _report(self, event: Event, **fields: Any) -> None:
         console.report(event, self.stdout, **fields)

@@ -449,6 +449,8 @@ else: atexit.register(print)  # W143
     signals.task_failure.connect(kept, retry=True)
     signals.task_failure.connect(lambda **named: 0)  # W143
     signals.task_failure.connect(Hook().notify)  # W143
+    class Local: ...
+    signals.task_failure.connect(Local().notify)  # W143
     hook = Hook()
     signals.task_failure.connect(hook.notify)  # W143
     signals.task_failure.connect(self.notify), signals.task_failure.connect(other)
@@ -461,13 +463,17 @@ SHARED = Hook()
 def count(**named): ...
 """,
     "caught classes": """
+    import socket
     from django_dhara.contrib.celery.exceptions import TimeoutError as Late
     try: AsyncResult(other).get(timeout=1)
     except OSError: ...  # W143
     except (KeyError, TimeoutError): ...  # W143
     except exceptions.CeleryError: ...  # W143
     except exceptions.Terminated: ...  # W143
-    except (exceptions.TimeoutError, Late, exceptions.TaskRevokedError): ...
+    except socket.timeout: ...  # W143
+    except (other.TaskError, other.TimeoutError): ...
+    except (Late, exceptions.TaskRevokedError, exceptions.Terminated): ...
+    except (OSError, exceptions.CeleryError): ...
     except: ...
     try: other.get()
     except OSError: ...

@@ -284,10 +284,10 @@ def test_calls_work_in_async_functions(app, echo):
 
 
 def test_an_id_may_be_bytes(app, echo):
-    done, revoked = echo.delay(1), echo.apply_async(task_id="own")
+    done, revoked = echo.delay(1), echo.apply_async(task_id=b"own")
     app.control.revoke(b"own")
     run_all()
-    assert (AsyncResult(done.id.encode()).get(), revoked.state) == (1, "REVOKED")
+    assert (AsyncResult(done.id.encode()).get(), revoked.id, revoked.state) == (1, "own", "REVOKED")
 
 
 @pytest.mark.parametrize("task_id", [None, "own"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import builtins
 import decimal
 import locale
 import os
@@ -36,7 +37,7 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Context, Task
-from django_dhara.contrib.celery.exceptions import Retry, Terminated
+from django_dhara.contrib.celery.exceptions import CeleryError, Retry, TaskError, Terminated
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.contrib.celery.schedules import crontab
 from django_dhara.errors import WaitTimeout
@@ -47,7 +48,6 @@ _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, can
 _PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
 _SETS_CONTEXT = (decimal.setcontext, set_script_prefix)
 _DATABASE_ERROR_RE = re.compile(r"(?<!kombu.exceptions.)\b(Data|Database|Integrity|Operational)Error\b")
-_OS_ERRORS = {"EnvironmentError", "IOError", "OSError", "TimeoutError"}
 _WRITES = {"bulk_create", "create", "save"}
 _WITH_SAVEPOINT = {"get_or_create", "update_or_create"}
 _INSPECTIONS = {
@@ -461,23 +461,32 @@ def check_soft_limit(module: Module, node: ast.ExceptHandler) -> Iterator[Findin
 
 
 def check_caught_class(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
-    caught = getattr(node.type, "elts", [node.type])
-    names = {getattr(each, "attr", None) or getattr(each, "id", None) for each in caught if not _is_alias(module, each)}
-    if "Terminated" in names and any(module.value(each) is Terminated for each in caught):
+    block: Any = module.parent(node)
+    caught = _caught_by(module, node)
+    if caught.get("Terminated") is Terminated and "TaskRevokedError" not in caught:
         difference = "Terminated is the same class as TaskRevokedError, so it also catches tasks that never started."
         yield Finding("W143", difference, "To tell them apart, check `result.native.last_attempted_at`.")
-    calls = (each for statement in module.parent(node).body for each in ast.walk(statement))
-    if not names & {*_OS_ERRORS, "CeleryError", "TaskError"} or not any(_waits(module, each) for each in calls):
+    handlers = block.handlers[: block.handlers.index(node) + 1]
+    if any(cls is WaitTimeout for each in handlers for cls in _caught_by(module, each).values()):
         return
-    if names & _OS_ERRORS:
+    if any(cls is OSError or cls is TimeoutError for cls in caught.values()):
         difference = "This also catches Celery's TimeoutError and TimeLimitExceeded, which are now OSErrors."
-    else:
+    elif any(cls is CeleryError or cls is TaskError for cls in caught.values()):
         difference = "This no longer catches Celery's TimeoutError and TaskRevokedError."
-    yield Finding("W143", difference, "Catch those by name, in an earlier `except` clause.")
+    else:
+        return
+    if any(_waits(module, each) for statement in block.body for each in ast.walk(statement)):
+        yield Finding("W143", difference, "Catch those by name, in an earlier `except` clause.")
 
 
-def _is_alias(module: Module, node: ast.AST) -> bool:
-    return module.value(node) is WaitTimeout  # Celery's TimeoutError, as opposed to Python's
+def _caught_by(module: Module, handler: ast.ExceptHandler) -> dict[str, Any]:
+    """Return the classes of an `except` clause by their last names."""
+    caught = {}
+    for node in filter(None, getattr(handler.type, "elts", [handler.type])):
+        name = ast.unparse(node).rpartition(".")[2]
+        is_builtin = isinstance(node, ast.Name) and module.origin(node) is node
+        caught[name] = getattr(builtins, name, None) if is_builtin else module.value(node)
+    return caught
 
 
 def _waits(module: Module, node: ast.AST) -> bool:

@@ -152,7 +152,8 @@ def _is_temporary(module: Module, receiver: ast.AST) -> bool:
     """Return whether a function, or the object of a method, exists only in this expression or in a local variable."""
     node = receiver.value if isinstance(receiver, ast.Attribute) else receiver
     origin = module.origin(node)
-    is_instance = isinstance(origin, ast.Call) and is_a(module.value(origin.func), type)
+    called = origin.func if isinstance(origin, ast.Call) else None
+    is_instance = is_a(module.value(called), type) or isinstance(module.origin(called), ast.ClassDef)
     is_expression = origin is node and isinstance(node, ast.expr)
     is_local = any(isinstance(each, Function) for each in module.ancestors(origin))
     return (is_instance or isinstance(origin, Function | ast.Lambda)) and (is_expression or is_local)

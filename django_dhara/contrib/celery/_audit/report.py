@@ -45,7 +45,7 @@ _GENERAL_DIFFERENCES = (
     "If a member of a chord's header is revoked or expires, the chord is REVOKED and its errbacks do not run.",
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Each read of a result is a query too, so a task is more likely to end between two reads in the same view.",
-    "Workers keep connections for CONN_MAX_AGE. A setting that an SQL function makes can reach the next task.",
+    "Workers keep connections for CONN_MAX_AGE. A setting changed by an SQL function can reach the next task.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
     "A new child process imports the code that is on disk then, so stop workers before you change it in place.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",

@@ -60,7 +60,7 @@ def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
 def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
     uses = [node.func] if isinstance(node, ast.Call) else node.decorator_list
     if any(_imported_path(module, each) == "atexit.register" for each in uses) and not _is_in_script(module, node):
-        difference = "Each child process that has run this line calls the function when it exits, while others go on."
+        difference = "A child process calls this function when it exits, even while other children are still running."
         yield Finding("W143", difference, "If it removes something that they share, connect it to worker_shutdown.")
 
 
