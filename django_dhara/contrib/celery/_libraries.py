@@ -192,7 +192,7 @@ def _check_unused_tables() -> Iterator[CheckMessage]:
             hint=(
                 "Import them with `manage.py dhara_import celery-beat`, and create new ones with "
                 "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back, unless "
-                "your migrations depend on it."
+                "your migrations depend on it. If you still create a CrontabSchedule, pass its timezone."
             ),
             id="dhara.W116",
         )

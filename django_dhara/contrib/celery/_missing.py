@@ -184,7 +184,7 @@ _GROUPED_ATTRIBUTE_HINTS = {
         "setup_security": _SIGNING_HINT,
         "bugreport": _REPORT_HINT,
         "create_task_cls subclass_with_self": _SUBCLASS_HINT,
-        "add_defaults config_from_cmdline config_from_envvar namespace": "Use config_from_object() or conf.update().",
+        "add_defaults config_from_cmdline config_from_envvar": "Use config_from_object() or conf.update().",
         "close": "Remove the call. The app only uses Django's database connections, so there is nothing to close.",
         "on_after_fork": "Use the worker_process_init signal.",
         "on_init": "Override __init__.",

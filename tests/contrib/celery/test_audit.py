@@ -462,6 +462,13 @@ SHARED = Hook()
 @signals.task_failure.connect
 def count(**named): ...
 """,
+    "getattr": """
+    result = AsyncResult(other)
+    getattr(result, "retries", 0)  # W141
+    hasattr(result, "queue")  # W141
+    getattr(self.request, "argsrepr", "")  # W141
+    getattr(result, "state"), getattr(self.request, "tenant", None), getattr(other, "retries"), getattr(result, other)
+""",
     "caught classes": """
     import socket
     from django_dhara.contrib.celery.exceptions import TimeoutError as Late
@@ -854,3 +861,13 @@ def test_reports_a_method_that_is_connected_for_several_objects(monkeypatch):
     signal.connect(Hook().notify)
     [message] = reported()
     assert "Hook.notify() for several objects" in message
+
+
+@pytest.mark.parametrize("library", ["cachalot", "cacheops"])
+def test_reports_a_query_cache(monkeypatch, library):
+    def reported():
+        return [each.msg.split()[0] for each in check_settings() if "outdated rows" in each.msg]
+
+    assert reported() == []
+    monkeypatch.setattr("django.apps.apps.is_installed", lambda name: name == library)
+    assert reported() == [library]

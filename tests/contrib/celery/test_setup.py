@@ -169,3 +169,11 @@ def test_the_examples_of_the_guide_run(db):
 def test_a_check_reports_the_keys_of_an_entry_that_only_django_celery_beat_reads(app, echo):
     app.conf.beat_schedule = {"off": {"task": echo.name, "schedule": 60, "enabled": False}}
     assert [(each.id, "'enabled'" in each.msg) for each in check_celery()] == [("dhara.W102", True)]
+
+
+def test_an_app_has_the_attributes_that_libraries_read_with_a_fallback():
+    app = Celery()
+    assert (app.namespace, app.conf.enable_utc, app.conf.result_expires.days) == (None, True, 1)
+    app.config_from_object({}, namespace="CELERY")
+    app.config_from_object({})
+    assert app.namespace == "CELERY"

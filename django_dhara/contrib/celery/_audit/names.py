@@ -117,6 +117,14 @@ def check_attribute(module: Module, node: ast.Attribute) -> Iterator[Finding]:
         yield Finding("W141", difference, "Set it to None to cancel them, or use self.replace().")
 
 
+def check_getattr(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if getattr(node.func, "id", "") in ("getattr", "hasattr") and len(node.args) > 1:
+        owner, name = node.args[0], module.text(node.args[1])
+        is_own = name in module.assigned or is_a(module.value(owner), Task)  # a project's tasks have their own options
+        if name and not is_own and (remedy := _remedy_if_missing(module.value(owner), name)):
+            yield Finding("W141", f"{ast.unparse(owner)}.{name} is not supported, so it counts as missing.", remedy)
+
+
 def _uses_items(module: Module, parent: Any) -> bool:
     if isinstance(parent, ast.Subscript) and ast.unparse(parent.slice) == ":":
         parent = module.parent(parent)
@@ -168,6 +176,7 @@ RULES = (
     (ast.Import | ast.ImportFrom, check_import),
     (ast.Constant, check_string),
     (ast.Attribute, check_attribute),
+    (ast.Call, check_getattr),
     (ast.Call, check_called),
     (ast.FunctionDef, check_method),
 )

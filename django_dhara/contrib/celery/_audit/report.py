@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import django
+from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Info, Warning
 from django.utils.log import AdminEmailHandler
@@ -90,6 +91,10 @@ def check_settings() -> Iterator[CheckMessage]:
     if all(app.is_implicit for app in _state.declared.apps):
         hint = "If the project has an app, import it in the project's __init__.py. There is no -A."
         yield Warning("Django imports no Celery app, so its configuration is not used.", hint=hint, id="dhara.W149")
+    for library in filter(apps.is_installed, ("cachalot", "cacheops")):
+        message = f"{library} clears its cache after the commit, so a task may start first and read outdated rows."
+        hint = "Keep on_commit() or delay_on_commit() for tasks that read cached models, or bypass the cache in them."
+        yield Warning(message, hint=hint, id="dhara.W149")
     yield from _check_logging()
     yield from _check_repeated_methods()
 

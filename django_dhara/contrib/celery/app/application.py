@@ -66,6 +66,8 @@ class Celery:
     ) -> None:
         self.main, self.task_cls, self.strict_typing = main, task_cls or self.task_cls, strict_typing
         self.conf, self.control = Settings(), Control(self)
+        #: The prefix of the app's settings. django-celery-beat uses it to find the default time zone of a crontab.
+        self.namespace = namespace
         self.conf.read_from(config_source or os.environ.get("CELERY_CONFIG_MODULE") or {}, namespace)
         setting_names = {"broker": "broker_url", "backend": "result_backend"}
         self.conf.update(
@@ -98,6 +100,7 @@ class Celery:
         self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
     ) -> None:
         """Read settings lazily from an object or its import path, such as "django.conf:settings"."""
+        self.namespace = namespace or self.namespace
         self.conf.read_from(obj, namespace)
 
     def autodiscover_tasks(

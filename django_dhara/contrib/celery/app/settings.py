@@ -7,6 +7,7 @@ are still loading, and it reflects `override_settings`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from datetime import timedelta
 from pkgutil import resolve_name
 from typing import Any
 
@@ -60,6 +61,7 @@ class Settings(MutableMapping[str, Any]):
         defaults = {name: default for name, (default, _) in SUPPORTED_SETTINGS.items()}
         defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects modify these dicts in place
         defaults |= {"task_protocol": 2}  # libraries check this to detect support for headers
+        defaults |= {"enable_utc": True, "result_expires": timedelta(days=1)}  # for projects that read them
         vars(self).update(_source={}, _prefix="", _changes={}, _set_keys=set(), _defaults=defaults)
 
     def read_from(self, source: Any, namespace: str | None) -> None:
