@@ -15,6 +15,7 @@ from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connections
 from django.utils.log import AdminEmailHandler
+from psycopg import IsolationLevel
 
 from django_dhara.contrib import celery
 from django_dhara.contrib.celery._audit.report import _summary, check_file, check_settings
@@ -462,6 +463,24 @@ SHARED = Hook()
 @signals.task_failure.connect
 def count(**named): ...
 """,
+    "startup": """
+    add.delay(), other.delete()
+if False:
+    add.delay()  # W143
+    if __name__ == "__main__": add.delay()
+    class Shop(apps.AppConfig):
+        def ready(self):
+            cache.delete("lock")  # W143
+            Thread(target=lambda: add.delay()).start()  # W143
+            add.s().delay()  # W143
+            def later(): cache.delete("lock")
+        def other(self): cache.delete("lock")
+    class Upload:
+        def ready(self): add.delay()
+    @app.on_after_finalize.connect
+    def warm(sender, **named):
+        add.delay()  # W143
+""",
     "getattr": """
     result = AsyncResult(other)
     getattr(result, "retries", 0)  # W141
@@ -871,3 +890,10 @@ def test_reports_a_query_cache(monkeypatch, library):
     assert reported() == []
     monkeypatch.setattr("django.apps.apps.is_installed", lambda name: name == library)
     assert reported() == [library]
+
+
+@pytest.mark.parametrize("level", IsolationLevel)
+def test_reports_an_isolation_level_that_freezes_results(monkeypatch, level):
+    monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "isolation_level", level)
+    is_reported = any("isolation level" in each.msg for each in check_settings())
+    assert is_reported == (level > IsolationLevel.READ_COMMITTED)

@@ -14,7 +14,9 @@ import django
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Info, Warning
+from django.db import connections
 from django.utils.log import AdminEmailHandler
+from psycopg import IsolationLevel
 
 from django_dhara.contrib.celery import _lookup, _options, _relay, _state, signals
 from django_dhara.contrib.celery._audit import calls, hooks, names, pickled, versions, workers
@@ -27,7 +29,7 @@ CHECKED = "# dhara: checked"
 _RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *hooks.RULES, *pickled.RULES, *versions.RULES, *workers.RULES)
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
-    "A rollback also undoes revoke(). For a waiting task, task_revoked is sent in the caller's process.",
+    "A rollback also undoes revoke() and forget(). For a waiting task, task_revoked is sent in the caller's process.",
     "A task whose process is killed, as at a hard time limit, sends task_failure but not task_postrun.",
     (
         "All tasks of a flow are enqueued at once, so routers, an overridden apply_async(), task_revoked and "
@@ -48,7 +50,8 @@ _GENERAL_DIFFERENCES = (
     "Each read of a result is a query too, so a task is more likely to end between two reads in the same view.",
     "Workers keep connections for CONN_MAX_AGE. A setting changed by an SQL function can reach the next task.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
-    "A new child process imports the code that is on disk then, so stop workers before you change it in place.",
+    "Each child process, and each that replaces one, runs your imports and AppConfig.ready() again.",
+    "A new child imports the code that is on disk then, so stop workers before you change it in place.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
     "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
@@ -91,6 +94,10 @@ def check_settings() -> Iterator[CheckMessage]:
     if all(app.is_implicit for app in _state.declared.apps):
         hint = "If the project has an app, import it in the project's __init__.py. There is no -A."
         yield Warning("Django imports no Celery app, so its configuration is not used.", hint=hint, id="dhara.W149")
+    level = connections.settings[backend.settings.database]["OPTIONS"].get("isolation_level")
+    if level in (IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE):
+        message = "At this isolation level, a result never changes within a transaction, and get() raises an error."
+        yield Warning(message, hint="Poll and wait outside atomic() and ATOMIC_REQUESTS.", id="dhara.W149")
     for library in filter(apps.is_installed, ("cachalot", "cacheops")):
         message = f"{library} clears its cache after the commit, so a task may start first and read outdated rows."
         hint = "Keep on_commit() or delay_on_commit() for tasks that read cached models, or bypass the cache in them."

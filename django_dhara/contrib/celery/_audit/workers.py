@@ -14,6 +14,7 @@ from django.conf import settings
 
 from django_dhara.contrib.celery import _loading, _state, canvas, signals
 from django_dhara.contrib.celery._audit.module import (
+    SENDERS,
     Finding,
     Function,
     Module,
@@ -33,6 +34,8 @@ _SHARED_BY_FORK_RE = re.compile(
     r"multiprocessing\.(R?Lock|\w*Semaphore|Condition|Event|Barrier|Manager|Pipe|\w*Queue|(Raw)?(Value|Array))"
     r"|tempfile\.(mk[ds]temp|\w*Temporary(File|Directory))"
 )
+#: Methods that start a thread, or remove what a running task may need.
+_STARTUP_EFFECTS = ("delete", "delete_many", "delete_pattern", "flushdb", "rmtree", "start", "unlink")
 _CELERY_COMMAND_RE = re.compile(r"(?<![a-z_])celery|^(worker|beat)$")
 _TEXT_TESTS = ("any", "endswith", "find", "intersection", "match", "search", "startswith")
 _STUB_STATEMENT_RE = re.compile(r"pass|\.\.\.|return( None)?|raise .*[Ii]mplemented.*")
@@ -55,6 +58,19 @@ def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
     if not (is_local or _is_in_script(module, node)):
         difference = f"Each child process has its own {method_of(node)}(), because children are not forks."
         yield Finding("W143", difference, "If tasks share it, use the database or the cache instead.")
+
+
+def check_startup_effect(module: Module, node: ast.Call) -> Iterator[Finding]:
+    if method_of(node) not in (*SENDERS, *_STARTUP_EFFECTS) or _is_in_script(module, node):
+        return
+    function = next((each for each in module.ancestors(node) if isinstance(each, Function | ast.Lambda)), None)
+    decorators = " ".join(map(ast.unparse, getattr(function, "decorator_list", ())))
+    bases = " ".join(map(ast.unparse, getattr(module.class_around(node), "bases", ())))
+    is_hook = (getattr(function, "name", "") == "ready" and "Config" in bases) or ".on_after_" in decorators
+    is_enqueue = method_of(node) in SENDERS and is_a(module.owner(node), Task | canvas.Signature | Celery)
+    if (is_enqueue and (is_hook or function is None)) or (is_hook and method_of(node) in _STARTUP_EFFECTS):
+        difference = "Each child process runs this line when it starts, even while other children are running tasks."
+        yield Finding("W143", difference, "If it must run once for each worker, move it to a receiver of worker_ready.")
 
 
 def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
@@ -155,6 +171,7 @@ RULES = (
     (ast.Attribute, check_worker_setup),
     (ast.Call | ast.Compare | ast.BinOp, check_command_line),
     (ast.Call, check_shared_by_fork),
+    (ast.Call, check_startup_effect),
     (ast.Call | Function, check_exit_function),
     (ast.Attribute, check_process_name),
     (ast.Call, check_hash),
