@@ -179,9 +179,15 @@ def priority_sign(task: Task) -> int:
     conf = task.app.conf
     is_reversed = conf.dhara_low_priority_first
     if is_reversed is None:
-        url = os.environ.get("CELERY_BROKER_URL") or conf.broker_url  # as in Celery, the environment comes first
-        is_reversed = str(url).startswith(("redis", "sentinel", "valkey"))
+        is_reversed = _broker_of(conf).startswith(("redis", "sentinel", "valkey"))
     return -1 if is_reversed else 1
+
+
+def _broker_of(conf: Any) -> str:
+    """Return the transport or the first URL of Celery's broker. As in Celery, the environment comes first."""
+    names = "broker_write_url", "broker_read_url", "broker_url"
+    urls = (os.environ.get(f"CELERY_{name.upper()}") or conf[name] for name in names)
+    return str([*as_list(conf.broker_transport or next(filter(None, urls), None)), ""][0])
 
 
 def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:

@@ -101,6 +101,15 @@ def test_low_priority_numbers_run_first_if_the_broker_was_redis(echo, settings):
     assert row(echo.apply_async(priority=9)).priority == 9
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("URL", ["redis://a", "redis://b"]), ("READ_URL", "redis://"), ("WRITE_URL", "redis://"), ("TRANSPORT", "redis")],
+)
+def test_every_way_to_name_redis_makes_low_numbers_run_first(echo, settings, name, value):
+    setattr(settings, f"CELERY_BROKER_{name}", value)
+    assert row(echo.apply_async(priority=9)).priority == -9
+
+
 def test_the_broker_url_in_the_environment_overrides_the_setting(echo, settings, monkeypatch):
     settings.CELERY_BROKER_URL = "amqp://"
     monkeypatch.setenv("CELERY_BROKER_URL", "redis://")

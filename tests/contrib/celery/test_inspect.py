@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
+from django_dhara.contrib.celery.app.settings import SUPPORTED_SETTINGS
 from django_dhara.contrib.celery.exceptions import Ignore
 from django_dhara.models import Task as Row
 from django_dhara.models import Worker
@@ -119,3 +120,9 @@ def test_unsupported_inspect_queries_raise_helpful_errors(app, inspect):
         inspect.conf()["web-1"]["worker_log_color"]
     with pytest.raises(ValueError, match="'glob' or 'pcre', not 'regex'"):
         app.control.inspect(matcher="regex")
+
+
+@pytest.mark.parametrize("name", [name for name in SUPPORTED_SETTINGS if name.endswith("url")])
+def test_conf_hides_every_url_of_the_broker(app, inspect, name):
+    app.conf[name] = "redis://:secret@localhost"
+    assert inspect.conf()["web-1"][name] == "********"

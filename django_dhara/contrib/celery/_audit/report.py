@@ -54,6 +54,7 @@ _GENERAL_DIFFERENCES = (
     "A new child imports the code that is on disk then, so stop workers before you change it in place.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
+    "Stop a worker with a single SIGTERM. A second one interrupts its tasks at once, and SIGQUIT kills it.",
     "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
     (
         "They are JSON, so subclasses of str, dict and list become plain values. NUL characters, lone surrogates, "

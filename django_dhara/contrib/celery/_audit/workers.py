@@ -75,7 +75,8 @@ def check_startup_effect(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
     uses = [node.func] if isinstance(node, ast.Call) else node.decorator_list
-    if any(_imported_path(module, each) == "atexit.register" for each in uses) and not _is_in_script(module, node):
+    is_registered = any(_imported_path(module, each) == "atexit.register" for each in uses)
+    if is_registered and not (_is_in_script(module, node) or ".management.commands." in module.name):
         difference = "A child process calls this function when it exits, even while other children are still running."
         yield Finding("W143", difference, "If it removes something that they share, connect it to worker_shutdown.")
 

@@ -36,7 +36,7 @@ REVOKED_PERIOD = timedelta(hours=3)
 HIDDEN = "********"
 #: `conf()` shows the values of these settings only. Other settings, such as the broker URL and the arguments of beat
 #: entries, may contain passwords.
-_SHOWN_SETTINGS = SUPPORTED_SETTINGS.keys() - {"beat_schedule", "broker_url", "task_routes"}
+_SHOWN_SETTINGS = {name for name in SUPPORTED_SETTINGS if not name.endswith("_url")} - {"beat_schedule", "task_routes"}
 
 
 class Inspect:

@@ -18,7 +18,10 @@ from django_dhara.contrib.celery._unmapped import format_advice
 #: The supported settings. Each maps to its default value and its name before Celery 4.
 SUPPORTED_SETTINGS: dict[str, tuple[Any, str]] = {
     "beat_schedule": (None, "CELERYBEAT_SCHEDULE"),
+    "broker_read_url": (None, "BROKER_READ_URL"),
+    "broker_transport": (None, "BROKER_TRANSPORT"),
     "broker_url": (None, "BROKER_URL"),
+    "broker_write_url": (None, "BROKER_WRITE_URL"),
     "dhara_backend": ("default", "CELERY_DHARA_BACKEND"),
     "dhara_low_priority_first": (None, "CELERY_DHARA_LOW_PRIORITY_FIRST"),
     "imports": ((), "CELERY_IMPORTS"),
