@@ -125,6 +125,7 @@ class Supervisor:
         self._has_only_hung_up = False
 
     def _hang_up(self) -> None:
+        hangup.pass_on(worker.process.pid for worker in self._workers if worker.process)
         if not self._signals:
             self._signals, self._has_only_hung_up = 1, True
 

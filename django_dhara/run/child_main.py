@@ -344,7 +344,6 @@ class Child:
     def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
         run.at_risk = at_risk
         if stopping:
-            hangup.leave_closed_terminal()  # a child has its own session, so it gets no SIGHUP
             run.stop_reasons |= {Stop.DRAINING}
         if should_stop and not run.canceled:
             run.stop_reasons |= {Stop.CANCELED}

@@ -117,12 +117,12 @@ def hold(name, path):
     return name
 
 
-@task(takes_context=True)
-def print_when_stopping(context, name):
+@task
+def print_without_terminal(name):
     mark(name)
-    while not context.stopping:
+    while not os.path.samestat(os.fstat(1), Path(os.devnull).stat()):
         time.sleep(0.01)
-    print("stopping", flush=True)
+    print("discarded", flush=True)
 
 
 @task

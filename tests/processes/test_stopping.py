@@ -107,12 +107,20 @@ def test_a_hangup_drains_the_worker_and_does_not_count_as_a_signal(crew, databas
     assert database.task(task)["interrupted"] == 0
 
 
-@pytest.mark.parametrize("flags", [("--reload",), pytest.param(("--processes", "1"), marks=SLOW)])
-def test_a_worker_drains_and_exits_when_its_terminal_is_closed(crew, database, flags):
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("--reload",),
+        pytest.param(("--processes", "1"), marks=SLOW),
+        pytest.param(("--backend", "default,second"), marks=SLOW),
+    ],
+)
+def test_a_worker_drains_and_exits_when_its_terminal_is_closed(crew, database, tmp_path, flags):
+    (tmp_path / "twice.py").write_text("from tests.settings import *\nTASKS['second'] = TASKS['default']")
     terminal, device = os.openpty()
     in_terminal = ("sh", "-c", f'exec "$@" <>{os.ttyname(device)} >&0 2>&0', "sh")
-    worker = crew.run("dhara_worker", *flags, prefix=in_terminal)
-    task = database.add("print_when_stopping", "started", max_attempts=1)
+    worker = crew.run("dhara_worker", *flags, prefix=in_terminal, settings="twice", PYTHONPATH=tmp_path)
+    task = database.add("print_without_terminal", "started", max_attempts=1)
     until(lambda: database.effects("started") == 1, 30)
     os.close(device)
     os.close(terminal)

@@ -179,7 +179,7 @@ def priority_sign(task: Task) -> int:
     conf = task.app.conf
     is_reversed = conf.dhara_low_priority_first
     if is_reversed is None:
-        is_reversed = _broker_of(conf).startswith(("redis", "sentinel", "valkey"))
+        is_reversed = _broker_of(conf).removeprefix("kombu.transport.").startswith(("redis", "sentinel", "valkey"))
     return -1 if is_reversed else 1
 
 

@@ -115,7 +115,7 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
     requeues = max(claim.snoozed - countdown_snooze_count, 0)
     request.row_redeliveries = claim.lost + claim.interrupted + crashes + requeues
     request.delivery_info["redelivered"] = _is_redelivered(request, context)
-    if request.delivery_info["priority"]:  # the sign takes several settings to find
+    if request.delivery_info["priority"]:  # finding the sign reads several settings
         request.delivery_info["priority"] *= _options.priority_sign(task)
     request.properties["priority"] = request.delivery_info["priority"]
     return request

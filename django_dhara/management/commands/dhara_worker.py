@@ -149,6 +149,7 @@ class Command(flags.Command):
     def _hang_up(self, worker: Worker) -> None:
         """Drain without counting a signal, because systemd can send SIGHUP together with SIGTERM."""
         self._reloads = False
+        hangup.pass_on(worker.children)
         worker.stop()
 
     def _report(self, event: Event, **fields: Any) -> None:

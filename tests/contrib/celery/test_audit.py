@@ -473,6 +473,9 @@ if False:
             cache.delete("lock")  # W143
             Thread(target=lambda: add.delay()).start()  # W143
             add.s().delay()  # W143
+            add.delay_on_commit()  # W143
+            os.remove("lock")  # W143
+            tracemalloc.start(), handlers.remove(first)
             def later(): cache.delete("lock")
         def other(self): cache.delete("lock")
     class Upload:
@@ -498,7 +501,11 @@ if False:
     except exceptions.Terminated: ...  # W143
     except socket.timeout: ...  # W143
     except (other.TaskError, other.TimeoutError): ...
-    except (Late, exceptions.TaskRevokedError, exceptions.Terminated): ...
+    try: AsyncResult(other).wait()
+    except Late: ...
+    except exceptions.TaskError: ...  # W143
+    except IOError: ...  # W143
+    except (exceptions.TimeLimitExceeded, exceptions.TaskRevokedError, exceptions.Terminated): ...
     except (OSError, exceptions.CeleryError): ...
     except: ...
     try: other.get()

@@ -40,7 +40,7 @@ from django_dhara.contrib.celery.app.task import Context, Task
 from django_dhara.contrib.celery.exceptions import CeleryError, Retry, TaskError, Terminated
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.contrib.celery.schedules import crontab
-from django_dhara.errors import WaitTimeout
+from django_dhara.errors import TaskCanceled, TaskTimeout, WaitTimeout
 
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
@@ -464,19 +464,19 @@ def check_caught_class(module: Module, node: ast.ExceptHandler) -> Iterator[Find
     block: Any = module.parent(node)
     caught = _caught_by(module, node)
     if caught.get("Terminated") is Terminated and "TaskRevokedError" not in caught:
-        difference = "Terminated is the same class as TaskRevokedError, so it also catches tasks that never started."
+        difference = "Terminated is the same class as TaskRevokedError, so the first clause catches both."
         yield Finding("W143", difference, "To tell them apart, check `result.native.last_attempted_at`.")
     handlers = block.handlers[: block.handlers.index(node) + 1]
-    if any(cls is WaitTimeout for each in handlers for cls in _caught_by(module, each).values()):
-        return
-    if any(cls is OSError or cls is TimeoutError for cls in caught.values()):
+    handled = {id(cls) for each in handlers for cls in _caught_by(module, each).values()}
+    classes = {*map(id, caught.values())}
+    if classes & {id(OSError), id(TimeoutError)} and not handled >= {id(WaitTimeout), id(TaskTimeout)}:
         difference = "This also catches Celery's TimeoutError and TimeLimitExceeded, which are now OSErrors."
-    elif any(cls is CeleryError or cls is TaskError for cls in caught.values()):
+    elif classes & {id(CeleryError), id(TaskError)} and not handled >= {id(WaitTimeout), id(TaskCanceled)}:
         difference = "This no longer catches Celery's TimeoutError and TaskRevokedError."
     else:
         return
     if any(_waits(module, each) for statement in block.body for each in ast.walk(statement)):
-        yield Finding("W143", difference, "Catch those by name, in an earlier `except` clause.")
+        yield Finding("W143", difference, "Catch both by name, in an earlier `except` clause.")
 
 
 def _caught_by(module: Module, handler: ast.ExceptHandler) -> dict[str, Any]:

@@ -50,7 +50,7 @@ _GENERAL_DIFFERENCES = (
     "Each read of a result is a query too, so a task is more likely to end between two reads in the same view.",
     "Workers keep connections for CONN_MAX_AGE. A setting changed by an SQL function can reach the next task.",
     "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
-    "Each child process, and each that replaces one, runs your imports and AppConfig.ready() again.",
+    "Every child process, including a replacement, runs your imports and AppConfig.ready() again.",
     "A new child imports the code that is on disk then, so stop workers before you change it in place.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     "A stopping worker waits only for its --drain-timeout. A task without acks_late is then DEAD.",
@@ -101,7 +101,7 @@ def check_settings() -> Iterator[CheckMessage]:
         yield Warning(message, hint="Poll and wait outside atomic() and ATOMIC_REQUESTS.", id="dhara.W149")
     for library in filter(apps.is_installed, ("cachalot", "cacheops")):
         message = f"{library} clears its cache after the commit, so a task may start first and read outdated rows."
-        hint = "Keep on_commit() or delay_on_commit() for tasks that read cached models, or bypass the cache in them."
+        hint = "Bypass the cache in such tasks" + (", or keep on_commit() for them." if library == "cacheops" else ".")
         yield Warning(message, hint=hint, id="dhara.W149")
     yield from _check_logging()
     yield from _check_repeated_methods()

@@ -34,8 +34,11 @@ _SHARED_BY_FORK_RE = re.compile(
     r"multiprocessing\.(R?Lock|\w*Semaphore|Condition|Event|Barrier|Manager|Pipe|\w*Queue|(Raw)?(Value|Array))"
     r"|tempfile\.(mk[ds]temp|\w*Temporary(File|Directory))"
 )
-#: Methods that start a thread, or remove what a running task may need.
-_STARTUP_EFFECTS = ("delete", "delete_many", "delete_pattern", "flushdb", "rmtree", "start", "unlink")
+#: Calls that start a thread, or remove what a running task may need.
+_STARTUP_EFFECT_RE = re.compile(
+    r"(delete(_many|_pattern)?|flushdb|rmtree|unlink|os\.remove|cache\.clear)$|(thread|timer|scheduler|poller).*\.start$",
+    re.IGNORECASE,
+)
 _CELERY_COMMAND_RE = re.compile(r"(?<![a-z_])celery|^(worker|beat)$")
 _TEXT_TESTS = ("any", "endswith", "find", "intersection", "match", "search", "startswith")
 _STUB_STATEMENT_RE = re.compile(r"pass|\.\.\.|return( None)?|raise .*[Ii]mplemented.*")
@@ -61,16 +64,21 @@ def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_startup_effect(module: Module, node: ast.Call) -> Iterator[Finding]:
-    if method_of(node) not in (*SENDERS, *_STARTUP_EFFECTS) or _is_in_script(module, node):
-        return
     function = next((each for each in module.ancestors(node) if isinstance(each, Function | ast.Lambda)), None)
-    decorators = " ".join(map(ast.unparse, getattr(function, "decorator_list", ())))
-    bases = " ".join(map(ast.unparse, getattr(module.class_around(node), "bases", ())))
-    is_hook = (getattr(function, "name", "") == "ready" and "Config" in bases) or ".on_after_" in decorators
-    is_enqueue = method_of(node) in SENDERS and is_a(module.owner(node), Task | canvas.Signature | Celery)
-    if (is_enqueue and (is_hook or function is None)) or (is_hook and method_of(node) in _STARTUP_EFFECTS):
+    if (function and not _is_startup_hook(module, function)) or _is_in_script(module, node):
+        return
+    is_sent = method_of(node) in (*SENDERS, "delay_on_commit", "apply_async_on_commit")
+    is_enqueue = is_sent and is_a(module.owner(node), Task | canvas.Signature | Celery)
+    if is_enqueue or (function and _STARTUP_EFFECT_RE.search(ast.unparse(node.func))):
         difference = "Each child process runs this line when it starts, even while other children are running tasks."
         yield Finding("W143", difference, "If it must run once for each worker, move it to a receiver of worker_ready.")
+
+
+def _is_startup_hook(module: Module, function: Any) -> bool:
+    if getattr(function, "name", "") == "ready":
+        return any("Config" in ast.unparse(base) for base in getattr(module.parent(function), "bases", ()))
+    decorators = getattr(function, "decorator_list", ())
+    return any(getattr(node, "attr", "").startswith("on_after_") for each in decorators for node in ast.walk(each))
 
 
 def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[Finding]:
