@@ -1,4 +1,7 @@
-"""Makes Celery's blocking calls work where Django's connection is unusable: in `async def` code, and after a fork."""
+"""Makes Celery's blocking calls work where Django's connection is unusable, since Celery does not depend on it.
+
+That is the case in `async def` code, in a forked process, and after the server has closed the connection.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import wraps
+from selectors import EVENT_READ, DefaultSelector
 from typing import Any, ParamSpec, TypeVar
 
 from django.conf import settings
 from django.db import connections
+from psycopg.pq import TransactionStatus
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -28,17 +33,16 @@ def blocking(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that queries the database, so that it can also be called from async code.
 
     When called from an event loop, the function runs in a separate thread with its own database connection. The event
-    loop is blocked until the function returns. A forked process also gets its own connection, instead of its parent's.
+    loop is blocked until the function returns. An inherited or lost connection is also replaced for the call.
     """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         if not _is_on_loop():
-            if not _inherited:
-                return function(*args, **kwargs)
             with ExitStack() as stack:
-                for connection in filter(_is_inherited, connections.all(initialized_only=True)):
-                    stack.enter_context(_own_session(connection))
+                for connection in _open_connections():
+                    if _is_inherited(connection) or _is_lost(connection):
+                        stack.enter_context(_own_session(connection))
                 return function(*args, **kwargs)
         context = copy_context()
         with ThreadPoolExecutor(1, "dhara-celery") as executor:
@@ -55,6 +59,23 @@ def _is_on_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def _open_connections() -> list[Any]:
+    initialized = connections.all(initialized_only=True) if settings.configured else ()
+    return [each for each in initialized if each.vendor == "postgresql" and each.connection is not None]
+
+
+def _is_lost(connection: Any) -> bool:
+    """Return whether the server has ended a session that had no transaction. A lost transaction must stay an error."""
+    if connection.in_atomic_block or not connection.autocommit:
+        return False
+    raw = connection.connection
+    if raw.closed or raw.info.transaction_status != TransactionStatus.IDLE:
+        return bool(raw.closed)
+    with DefaultSelector() as selector:
+        selector.register(raw.fileno(), EVENT_READ)
+        return bool(selector.select(0)) and not connection.is_usable()  # a notification also makes it readable
 
 
 def _is_inherited(connection: Any) -> bool:
@@ -83,9 +104,7 @@ def _own_session(connection: Any) -> Iterator[None]:
 
 
 def _record_inherited() -> None:
-    for connection in connections.all(initialized_only=True) if settings.configured else ():
-        if connection.vendor == "postgresql" and connection.connection is not None:
-            _inherited[connection.alias] = _state_of(connection)
+    _inherited.update({connection.alias: _state_of(connection) for connection in _open_connections()})
     if backend := sys.modules.get("django.db.backends.postgresql.base"):
         pools = backend.DatabaseWrapper._connection_pools  # noqa: SLF001
         _inherited_pools.extend(pools.values())

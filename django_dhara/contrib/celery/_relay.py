@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import suppress
 from importlib import import_module
 from signal import SIGTERM
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
+from django.utils.module_loading import import_string
 
 from django_dhara import signals as dhara_signals
 from django_dhara.contrib.celery import (
@@ -84,9 +86,20 @@ def worker_instance(worker: str) -> SimpleNamespace:
 
 
 def import_views(**kwargs: Any) -> None:
-    """Import the views, which may connect receivers. Celery's children inherit them from the worker's checks."""
-    if _loading.is_used() and getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
+    """Import the views, middleware and template tags, which may connect receivers.
+
+    Celery's children inherit them from the worker's system checks. Running those in each child would take much longer.
+    """
+    if not _loading.is_used() or os.environ.get("CELERY_SKIP_CHECKS"):
+        return
+    from django.template import engines
+
+    if getattr(settings, "ROOT_URLCONF", None):
         import_module(settings.ROOT_URLCONF)
+    engines.all()
+    for path in settings.MIDDLEWARE:
+        with suppress(ImportError):  # as in Django's checks; a worker may lack a package that only the site needs
+            import_string(path)
 
 
 def _name_child(**kwargs: Any) -> None:

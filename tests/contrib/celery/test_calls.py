@@ -10,7 +10,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 
 from django_dhara import Unique
 from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
@@ -319,6 +319,38 @@ def test_a_timeout_of_get_is_not_retried_as_an_os_error(app, caught, runs):
 
     assert wait.apply().failed()
     assert len(calls) == runs
+
+
+def end_session():
+    with connection.copy().temporary_connection() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(%s, 5000)", [connection.connection.info.backend_pid])
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_calls_work_after_the_connection_was_lost(echo, is_noticed):
+    connection.ensure_connection()
+    end_session()
+    if is_noticed:
+        with pytest.raises(OperationalError):
+            Row.objects.count()
+    assert echo.delay().state == "PENDING"
+    with pytest.raises(OperationalError):  # the project still learns that its session has ended
+        Row.objects.count()
+    connection.close()
+    assert Row.objects.count() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_call_fails_if_its_transaction_was_lost(echo):
+    @transaction.atomic
+    def send():
+        end_session()
+        echo.delay()
+
+    with pytest.raises(OperationalError):
+        send()
+    assert not Row.objects.exists()
 
 
 def in_forks(function, count=3):
