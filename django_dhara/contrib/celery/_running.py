@@ -37,6 +37,7 @@ from django_dhara.contrib.celery import (
     signals,
     states,
 )
+from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._request import Context, ExceptionInfo, FollowerPlaceholder
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
@@ -220,6 +221,7 @@ def _encode_result(context: RunContext, value: Any) -> Any:
     return encoded_value
 
 
+@blocking
 def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[Any, Any] | None) -> Any:
     """Retry the same task row if possible, or else enqueue new tasks (for example, if the arguments have changed)."""
     context, last_retry = request.dhara, retries[-1]

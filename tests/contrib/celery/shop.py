@@ -6,6 +6,8 @@ from multiprocessing import current_process
 from pathlib import Path
 from threading import Event
 
+from django.db import OperationalError, connection
+
 from django_dhara import Limit, Unique
 from django_dhara.contrib.celery import Celery, chord, signals
 from django_dhara.contrib.celery.exceptions import SoftTimeLimitExceeded
@@ -85,3 +87,13 @@ stubborn = app.task(die_once, name="stubborn", bind=True, acks_late=True, reject
 note_early, note_late = app.task(note, name="note_early"), app.task(note, name="note_late", acks_late=True)
 note_limited = app.task(note, name="note_limited", dhara={"limits": Limit(2)})
 note_unique = app.task(note, name="note_unique", dhara={"unique": Unique()})
+
+
+@app.task(name="reconnect", bind=True)
+def reconnect(self, is_retry=False):
+    try:
+        if not is_retry:
+            connection.cursor().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+    except OperationalError as error:
+        raise self.retry(exc=error, kwargs={"is_retry": True}, countdown=0) from error
+    return is_retry

@@ -50,6 +50,11 @@ def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags)
     assert heard == ["process_init", "process_shutdown", "ready", "shutdown", "shutting_down"]
 
 
+def test_a_task_that_has_lost_its_connection_can_retry_with_other_arguments(crew, shop):
+    crew.start(settings=SHOP)
+    assert shop.reconnect.delay().get(timeout=60) is True
+
+
 def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop):
     worker = crew.start("--processes", "1", settings=SHOP)
     stubborn, late = shop.stubborn.delay(), shop.late.delay()
