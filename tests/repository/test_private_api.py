@@ -409,7 +409,7 @@ def test_an_instance_lists_its_prefetched_rows(db):
     ]
 
 
-@relies_on("Django", "is_usable", "contrib/celery/_tenants.py steps/running/steps.py")
+@relies_on("Django", "is_usable", "contrib/celery/_blocking.py contrib/celery/_tenants.py steps/running/steps.py")
 def test_a_connection_knows_whether_it_still_works(other_session):
     """A lost connection is replaced before the return of a function is compared with its steps."""
     other_session.ensure_connection()

@@ -55,6 +55,7 @@ DOCUMENTED_IMPORTS = r"""
     django\.core\.mail\.(Email\w+|get_connection|backends\.((base|smtp)\.\w+|console|locmem))
     django\.core\.management(\.base)?\.(BaseCommand|CommandError|call_command)
     django\.db(\.backends\.signals|\.models|\.models\.signals|\.transaction)?\.\w+
+    django\.template\.engines
     django\.urls\.get_script_prefix
     django\.db\.backends\.base\.schema\.BaseDatabaseSchemaEditor
     django\.db\.models\.(expressions\.\w+|fields\.json\.KT|functions\.\w+|lookups\.\w+)
