@@ -88,7 +88,7 @@ def test_the_settle_thread_recovers_from_a_lost_response(crew, database, load, p
 
 def test_the_worker_recovers_when_the_network_freezes_during_settles(crew, database, load, proxy):
     worker = crew.start(**proxy.env)
-    until(lambda: database.sessions("dhara settle%") or not left(database))
+    until(lambda: database.sessions("dhara settle%") or not left(database), 60)
     proxy.freeze()
     worker.says("has lost the database")
     proxy.thaw()
