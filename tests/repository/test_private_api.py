@@ -134,6 +134,16 @@ def test_the_atomic_blocks_of_a_test_case_are_marked(db):
         assert [block._from_testcase for block in connection.atomic_blocks] == [True, False]
 
 
+@relies_on("Django", "close_if_health_check_failed", "contrib/celery/_blocking.py")
+def test_a_health_check_closes_a_lost_connection(other_session):
+    """A call of a Celery task must not keep Django from replacing that connection."""
+    other_session.ensure_connection()
+    other_session.health_check_enabled, other_session.health_check_done = True, False
+    other_session.connection.close()
+    other_session.close_if_health_check_failed()
+    assert other_session.connection is None
+
+
 @relies_on("Django", "_connection_pools", "contrib/celery/_blocking.py")
 def test_all_connections_share_one_dict_of_pools(own):
     """A forked process must start with empty pools, without closing its parent's sessions."""

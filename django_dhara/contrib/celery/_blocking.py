@@ -1,4 +1,4 @@
-"""Makes Celery's blocking calls work where Django's connection is unusable, since Celery does not depend on it.
+"""Makes Celery's blocking calls work where Django's connection is unusable.
 
 That is the case in `async def` code, in a forked process, and after the server has closed the connection.
 """
@@ -40,9 +40,8 @@ def blocking(function: Callable[P, R]) -> Callable[P, R]:
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         if not _is_on_loop():
             with ExitStack() as stack:
-                for connection in _open_connections():
-                    if _is_inherited(connection) or _is_lost(connection):
-                        stack.enter_context(_own_session(connection))
+                for connection in filter(_needs_own_session, _open_connections()):
+                    stack.enter_context(_own_session(connection))
                 return function(*args, **kwargs)
         context = copy_context()
         with ThreadPoolExecutor(1, "dhara-celery") as executor:
@@ -66,8 +65,19 @@ def _open_connections() -> list[Any]:
     return [each for each in initialized if each.vendor == "postgresql" and each.connection is not None]
 
 
+def _needs_own_session(connection: Any) -> bool:
+    """A lost connection stays open for as long as it would with Celery, so that the project notices the loss."""
+    if _is_inherited(connection):
+        return True
+    if not _is_lost(connection):
+        return False
+    connection.errors_occurred = True  # Django then closes it at the end of the request
+    connection.close_if_health_check_failed()
+    return connection.connection is not None
+
+
 def _is_lost(connection: Any) -> bool:
-    """Return whether the server has ended a session that had no transaction. A lost transaction must stay an error."""
+    """Return whether the server has ended a session. The loss of Django's transaction must stay an error."""
     if connection.in_atomic_block or not connection.autocommit:
         return False
     raw = connection.connection

@@ -10,7 +10,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, close_old_connections, connection, transaction
 
 from django_dhara import Unique
 from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
@@ -339,6 +339,21 @@ def test_calls_work_after_the_connection_was_lost(echo, is_noticed):
         Row.objects.count()
     connection.close()
     assert Row.objects.count() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("has_health_checks", [False, True])
+def test_django_replaces_a_lost_connection_that_only_calls_have_used(echo, has_health_checks):
+    connection.close()
+    with mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=has_health_checks):
+        connection.ensure_connection()
+        end_session()
+        close_old_connections()
+        echo.delay()
+        if not has_health_checks:
+            close_old_connections()
+        assert connection.connection is None or not connection.connection.closed
+    connection.close()
 
 
 @pytest.mark.django_db(transaction=True)

@@ -464,7 +464,7 @@ def check_caught_class(module: Module, node: ast.ExceptHandler) -> Iterator[Find
     block: Any = module.parent(node)
     caught = _caught_by(module, node)
     if caught.get("Terminated") is Terminated and "TaskRevokedError" not in caught:
-        difference = "Terminated is the same class as TaskRevokedError, so the first clause catches both."
+        difference = "Terminated is the same class as TaskRevokedError, so a clause for either catches both."
         yield Finding("W143", difference, "To tell them apart, check `result.native.last_attempted_at`.")
     handlers = block.handlers[: block.handlers.index(node) + 1]
     handled = {id(cls) for each in handlers for cls in _caught_by(module, each).values()}
