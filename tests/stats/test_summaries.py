@@ -6,12 +6,14 @@ from itertools import pairwise
 import pytest
 from django.db import connection
 from django.db.models import F
+from django.utils import timezone
 
 from django_dhara import stats
 from django_dhara.database import sql
 from django_dhara.maintenance.pruner import summarize
 from django_dhara.models import Minute, Quarter, Summary
 from tests.support.minutes import a_minute
+from tests.support.polling import until
 
 pytestmark = pytest.mark.django_db
 
@@ -24,6 +26,7 @@ def _week():
         a_minute(minutes, function=f"f{number % 4}", backend=f"b{number % 3}", **counts, **histograms)
     while stats.roll_up(sql.on("default")):
         pass
+    until(lambda: timezone.now().second < 50)  # two reads differ if a new minute begins between them
 
 
 def summarize_all():
