@@ -119,6 +119,7 @@ def hold(name, path):
 
 @task
 def print_without_terminal(name):
+    """Prints once its output is discarded. It has to poll, because no event announces that."""
     mark(name)
     while not os.path.samestat(os.fstat(1), Path(os.devnull).stat()):
         time.sleep(0.01)

@@ -4,6 +4,7 @@ report.py   chooses the files, applies the rules and builds the messages
 module.py   a source file, and what its expressions stand for
 names.py    rules for imports, attributes and overridden methods
 calls.py    rules for options, results, transactions, schedules and threads
+handlers.py rules for `except` clauses
 hooks.py    rules for hooks, receivers of signals, changes to the request, and overrides of apply_async()
 pickled.py  the parameters and results of tasks that used pickle
 versions.py rules for code that behaves differently in Celery 5.6 and 5.7

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import builtins
 import decimal
 import locale
 import os
@@ -37,10 +36,9 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.control import Inspect
 from django_dhara.contrib.celery.app.task import Context, Task
-from django_dhara.contrib.celery.exceptions import CeleryError, Retry, TaskError, Terminated
+from django_dhara.contrib.celery.exceptions import Retry
 from django_dhara.contrib.celery.result import AsyncResult, ResultSet, is_track_started_enabled
 from django_dhara.contrib.celery.schedules import crontab
-from django_dhara.errors import TaskCanceled, TaskTimeout, WaitTimeout
 
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
@@ -59,7 +57,7 @@ _INSPECTIONS = {
 _VARYING = ("choice", "gethostname", "getpid", "hash", "now", "randbelow", "randint", "random", "randrange", "uniform")
 _COLLECTIONS = ast.GeneratorExp | ast.List | ast.ListComp | ast.Tuple
 _CHANGES = ("append", "extend", "freeze", "link", "link_error", "on_error", "set", "set_immutable", "update")
-_USE_PROCESSES = "Start workers with --processes."
+USE_PROCESSES = "Start workers with --processes."
 
 
 def check_options(module: Module, node: ast.Call) -> Iterator[Finding]:
@@ -95,12 +93,12 @@ def check_task_id(module: Module, node: ast.Call) -> Iterator[Finding]:
 def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
     method = method_of(node)
     if method in ("revoke", "terminate") and "signal" in keywords_of(node) and layer_classes(module.owner(node)):
-        remedy = f"{_USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
+        remedy = f"{USE_PROCESSES} A function that has to clean up can check self.request.dhara.canceled."
         yield Finding("W143", f"{method}() cancels the task, but sends it no signal.", remedy)
     elif (method == "terminate" and layer_classes(module.owner(node))) or (
         method == "revoke" and module.value(keywords_of(node).get("terminate")) is True
     ):
-        yield Finding("W147", "A thread cannot be terminated, so the task runs on and may succeed.", _USE_PROCESSES)
+        yield Finding("W147", "A thread cannot be terminated, so the task runs on and may succeed.", USE_PROCESSES)
     elif _revokes(module, node):
         difference = "If the task is running at this moment, it can still retry. Celery drops its retries."
         yield Finding("W143", difference, "If the task retries, pass terminate=True.")
@@ -260,7 +258,7 @@ def check_state(module: Module, node: Any) -> Iterator[Finding]:
 
 
 def check_revoked(module: Module, node: ast.Compare) -> Iterator[Finding]:
-    if any(module.text(each) == states.REVOKED for each in ast.walk(node)) and _is_in_task(module, node):
+    if any(module.text(each) == states.REVOKED for each in ast.walk(node)) and is_in_task(module, node):
         difference = "A running task is never REVOKED, so it cannot notice revoke() in this way."
         yield Finding("W143", difference, "Revoke it with terminate=True, and check self.request.dhara.canceled.")
 
@@ -272,7 +270,7 @@ def check_own_info(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     calls = (each for each in ast.walk(function) if isinstance(each, ast.Call) and each.lineno < node.lineno)
     if "update_state" in map(method_of, calls):
         return  # it reads what the run has stored
-    if "request.id" in ast.unparse(module.origin(node.value) or node.value) and _is_in_task(module, node):
+    if "request.id" in ast.unparse(module.origin(node.value) or node.value) and is_in_task(module, node):
         difference = f"While the task runs, `{node.attr}` has neither its last exception nor its pid, unlike in Celery."
         yield Finding("W143", difference, "Pass what the next run needs as an argument of retry().")
 
@@ -289,7 +287,7 @@ def check_listeners(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_wait(module: Module, node: Any) -> Iterator[Finding]:
-    if not (_waits(module, node) and _enqueues(module, enqueue := module.origin(node.func.value))):
+    if not (waits(module, node) and _enqueues(module, enqueue := module.origin(node.func.value))):
         return
     if is_a(task := module.owner(enqueue), Task) and _sending.ignores_result(task, keywords_of(enqueue)):
         difference = "This waits for the result despite ignore_result. Celery returns None at once."
@@ -390,7 +388,7 @@ def check_retry_limit(module: Module, node: ast.Call | ast.Attribute) -> Iterato
 
 def check_errback(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     error = module.origin(node.value)
-    if isinstance(error, ast.arg) and node.attr != "args" and _is_in_task(module, node):
+    if isinstance(error, ast.arg) and node.attr != "args" and is_in_task(module, node):
         arguments: Any = module.parent(error)
         if any(first is error and second.arg in ("tb", "traceback") for first, second in pairwise(arguments.args)):
             difference = "An errback gets an exception that was rebuilt from its class and `args`, without attributes."
@@ -399,7 +397,7 @@ def check_errback(module: Module, node: ast.Attribute) -> Iterator[Finding]:
 
 def check_errback_request(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     request = module.origin(node.value)
-    if isinstance(request, ast.arg) and node.attr in ("args", "kwargs", "headers") and _is_in_task(module, node):
+    if isinstance(request, ast.arg) and node.attr in ("args", "kwargs", "headers") and is_in_task(module, node):
         last_three = getattr(module.parent(request), "args", [])[-3:]
         if len(last_three) == 3 and last_three[0] is request and last_three[2].arg in ("tb", "traceback"):
             difference = f"An errback gets the stored `{node.attr}`, without changes that the failed run has made."
@@ -407,7 +405,7 @@ def check_errback_request(module: Module, node: ast.Attribute) -> Iterator[Findi
 
 
 def check_hostname(module: Module, node: ast.Attribute) -> Iterator[Finding]:
-    if node.attr == "hostname" and getattr(node.value, "attr", "") == "request" and _is_in_task(module, node):
+    if node.attr == "hostname" and getattr(node.value, "attr", "") == "request" and is_in_task(module, node):
         difference = "`request.hostname` is the name of the host. It has no `@`, and inspect() does not know it."
         yield Finding("W143", difference, "For the queue, read `request.delivery_info['routing_key']`.")
 
@@ -454,70 +452,27 @@ def _is_in_body(node: ast.AST, block: ast.Try) -> bool:
     return any(node in ast.walk(statement) for statement in block.body)
 
 
-def check_soft_limit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
-    if node.type and "SoftTimeLimitExceeded" in ast.unparse(node.type):
-        difference = "A soft time limit does not interrupt a query. On threads, it interrupts no blocking call."
-        yield Finding("W143", difference, f"{_USE_PROCESSES} For slow queries, set PostgreSQL's statement_timeout.")
-
-
-def check_caught_class(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
-    block: Any = module.parent(node)
-    caught = _caught_by(module, node)
-    if caught.get("Terminated") is Terminated and "TaskRevokedError" not in caught:
-        difference = "Terminated is the same class as TaskRevokedError, so a clause for either catches both."
-        yield Finding("W143", difference, "To tell them apart, check `result.native.last_attempted_at`.")
-    handlers = block.handlers[: block.handlers.index(node) + 1]
-    handled = {id(cls) for each in handlers for cls in _caught_by(module, each).values()}
-    classes = {*map(id, caught.values())}
-    if classes & {id(OSError), id(TimeoutError)} and not handled >= {id(WaitTimeout), id(TaskTimeout)}:
-        difference = "This also catches Celery's TimeoutError and TimeLimitExceeded, which are now OSErrors."
-    elif classes & {id(CeleryError), id(TaskError)} and not handled >= {id(WaitTimeout), id(TaskCanceled)}:
-        difference = "This no longer catches Celery's TimeoutError and TaskRevokedError."
-    else:
-        return
-    if any(_waits(module, each) for statement in block.body for each in ast.walk(statement)):
-        yield Finding("W143", difference, "Catch both by name, in an earlier `except` clause.")
-
-
-def _caught_by(module: Module, handler: ast.ExceptHandler) -> dict[str, Any]:
-    """Return the classes of an `except` clause by their last names."""
-    caught = {}
-    for node in filter(None, getattr(handler.type, "elts", [handler.type])):
-        name = ast.unparse(node).rpartition(".")[2]
-        is_builtin = isinstance(node, ast.Name) and module.origin(node) is node
-        caught[name] = getattr(builtins, name, None) if is_builtin else module.value(node)
-    return caught
-
-
-def _waits(module: Module, node: ast.AST) -> bool:
+def waits(module: Module, node: ast.AST) -> bool:
     return method_of(node) in ("get", "wait", "join") and is_a(module.owner(node), AsyncResult | ResultSet)
-
-
-def check_exit(module: Module, node: ast.ExceptHandler) -> Iterator[Finding]:
-    if node.type and "SystemExit" in ast.unparse(node.type) and _is_in_task(module, node):
-        difference = (
-            "A terminated task gets CancelledError instead of SystemExit, and a hard time limit raises nothing."
-        )
-        yield Finding("W143", difference, "Clean up in `finally`, and set a soft time limit.")
 
 
 def _is_in_task_class(module: Module, node: ast.AST) -> bool:
     return Task in layer_classes(module.value(module.class_around(node)))
 
 
-def _is_in_task(module: Module, node: ast.AST) -> bool:
+def is_in_task(module: Module, node: ast.AST) -> bool:
     return any(Task in layer_classes(module.value(each)) for each in module.ancestors(node))
 
 
 def check_threads(module: Module, node: ast.Attribute | ast.Call) -> Iterator[Finding]:
     if isinstance(node, ast.Call):
         is_shared = any(module.value(node.func) is function for function in _PROCESS_WIDE)
-        if is_shared and _is_in_task(module, node):
-            yield Finding("W147", f"{method_of(node)}() affects all threads of a worker, or fails.", _USE_PROCESSES)
+        if is_shared and is_in_task(module, node):
+            yield Finding("W147", f"{method_of(node)}() affects all threads of a worker, or fails.", USE_PROCESSES)
     elif isinstance(node.ctx, ast.Store) and is_a(module.value(node.value), Task):
         function = next((each.name for each in module.ancestors(node) if isinstance(each, Function)), None)
         if function not in (None, "__init__", "ready"):
-            remedy = f"{_USE_PROCESSES} Alternatively, keep the value on self.request."
+            remedy = f"{USE_PROCESSES} Alternatively, keep the value on self.request."
             yield Finding("W147", f"All threads of a worker share {ast.unparse(node)}.", remedy)
 
 
@@ -596,9 +551,6 @@ RULES = (
     (ast.Attribute, check_errback_request),
     (ast.Attribute, check_hostname),
     (ast.Subscript | ast.FormattedValue, check_shortened_id),
-    (ast.ExceptHandler, check_soft_limit),
-    (ast.ExceptHandler, check_caught_class),
-    (ast.ExceptHandler, check_exit),
     (ast.Attribute | ast.Call, check_threads),
     (ast.Call, check_lasting_setup),
 )

@@ -19,14 +19,22 @@ from django.utils.log import AdminEmailHandler
 from psycopg import IsolationLevel
 
 from django_dhara.contrib.celery import _lookup, _options, _relay, _state, signals
-from django_dhara.contrib.celery._audit import calls, hooks, names, pickled, versions, workers
+from django_dhara.contrib.celery._audit import calls, handlers, hooks, names, pickled, versions, workers
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.tasks import sources
 
 #: A line with this comment is not reported.
 CHECKED = "# dhara: checked"
-_RULES: tuple[Any, ...] = (*names.RULES, *calls.RULES, *hooks.RULES, *pickled.RULES, *versions.RULES, *workers.RULES)
+_RULES: tuple[Any, ...] = (
+    *names.RULES,
+    *calls.RULES,
+    *handlers.RULES,
+    *hooks.RULES,
+    *pickled.RULES,
+    *versions.RULES,
+    *workers.RULES,
+)
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
     "A rollback also undoes revoke() and forget(). For a waiting task, task_revoked is sent in the caller's process.",
