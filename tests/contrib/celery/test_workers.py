@@ -76,16 +76,18 @@ def test_a_redelivered_task_finds_the_state_that_it_has_reported(crew, shop, die
     assert result.get(timeout=60) == ["PROGRESS", {"done": 4}]
 
 
-def test_a_task_that_a_stopping_worker_has_interrupted_does_not_expire(crew, shop, tmp_path):
+@pytest.mark.parametrize(("snoozed", "state"), [(0, "SUCCESS"), (1, "REVOKED")])
+def test_an_interrupted_task_expires_only_if_it_was_also_requeued(crew, shop, tmp_path, snoozed, state):
     started, may_end = tmp_path / "started", tmp_path / "may_end"
     worker = crew.start("--drain-timeout", "0.1", settings=SHOP)
     result = shop.note_late.apply_async([str(started), str(may_end)], expires=600)
     until(started.exists, 30)
     worker.stop()
-    assert Row.objects.filter(id=result.native.id, interrupted=1).update(expires_at=timezone.now())
+    assert Row.objects.filter(id=result.native.id, interrupted=1).update(expires_at=timezone.now(), snoozed=snoozed)
     may_end.touch()
     crew.start(settings=SHOP)
-    assert result.get(timeout=30) is None
+    until(result.ready, 30)
+    assert result.state == state
 
 
 @pytest.mark.slow

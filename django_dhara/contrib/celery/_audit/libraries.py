@@ -74,7 +74,7 @@ def _check_registered_types(names: list[str]) -> Iterator[CheckMessage]:
 
 
 def _check_overrides(names: list[str]) -> Iterator[CheckMessage]:
-    """Report the task classes of libraries that override `apply_async()`. `hooks` reports those of the project."""
+    """Report the task classes of libraries that override `apply_async()`. `overrides` reports those of the project."""
     classes = {
         cls for task in _state.declared.tasks.values() for cls in type(task).__mro__ if "apply_async" in vars(cls)
     }

@@ -24,7 +24,7 @@ from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
 from django_dhara.contrib.celery import _loading, _lookup, _options, _state, signals
-from django_dhara.contrib.celery._audit import calls, handlers, hooks, names, pickled, versions, workers
+from django_dhara.contrib.celery._audit import calls, handlers, hooks, names, overrides, pickled, versions, workers
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.tasks import sources
@@ -36,6 +36,7 @@ _RULES: tuple[Any, ...] = (
     *calls.RULES,
     *handlers.RULES,
     *hooks.RULES,
+    *overrides.RULES,
     *pickled.RULES,
     *versions.RULES,
     *workers.RULES,
