@@ -16,6 +16,11 @@ REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
 #: The request attributes that list a task's "followers", which are the tasks waiting on it. The `FLOW` section of the
 #: metadata stores the length of each list.
 FOLLOWERS = ("chain", "callbacks", "errbacks")
+#: As in Celery, `vars(request)` has these fields even if the call has not set them.
+_DEFAULTS = {
+    name: getattr(Context, name)
+    for name in ("eta", "expires", "group", "headers", "parent_id", "replaced_task_nesting", "shadow", "is_eager")
+}
 
 
 def build_metadata(
@@ -51,7 +56,7 @@ def build_request(result: TaskResult, metadata: Mapping[str, Any]) -> Context:
     headers = {name: value for name, value in attributes.get("headers", {}).items() if not hasattr(Context, name)}
     id_, task = attributes.get("id", result.id), result.task
     request = Context(headers, id=id_, root_id=id_, task=task.module_path, args=result.args, kwargs=result.kwargs)
-    request.update(group_index=0 if "group" in attributes else None, taskset=attributes.get("group"))
+    request.update(_DEFAULTS, group_index=0 if "group" in attributes else None, taskset=attributes.get("group"))
     request.update(
         attributes, delivery_info={"exchange": "", "routing_key": task.queue_name, "priority": task.priority}
     )

@@ -110,9 +110,9 @@ def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str
         dhara=context, retries=request.retries + context.failures - crashes, next_tries=[], captured_contexts={}
     )
     request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
-    if context.failures > crashes:
-        request.eta = _options.to_iso_time(claim.run_at)
     countdown_snooze_count = int(request.get("pause") is not None and _has_paused(context))
+    if context.failures > crashes or countdown_snooze_count:
+        request.eta = _options.to_iso_time(claim.run_at)
     requeues = max(claim.snoozed - countdown_snooze_count, 0)
     request.row_redeliveries = claim.lost + claim.interrupted + crashes + requeues
     request.delivery_info["redelivered"] = _is_redelivered(request, context)

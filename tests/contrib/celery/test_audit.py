@@ -519,6 +519,12 @@ if False:
     getattr(result, "retries", 0)  # W141
     hasattr(result, "queue")  # W141
     getattr(self.request, "argsrepr", "")  # W141
+    getattr(self.request, "origin", "")  # W141
+    self.request.get("children", [])  # W141
+    self.request.get("chord")  # W141
+    vars(self.request)["kwargsrepr"]  # W141
+    self.request.__dict__.get("origin")  # W141
+    self.request.get("tenant"), vars(self.request)["eta"], other.get("children"), self.request.headers.get("origin")
     getattr(result, "state"), getattr(self.request, "tenant", None), getattr(other, "retries"), getattr(result, other)
 """,
     "caught classes": """

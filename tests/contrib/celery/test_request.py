@@ -415,3 +415,12 @@ def test_a_lost_task_waits_in_the_state_that_it_has_reported_since_its_last_retr
     progress = {"state": "PROGRESS", "attempt": reported_in}
     lost = replace(echo.delay(1).native, errors=errors, counted=2, progress=progress)
     assert _status.get_status(lost).state == state
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize("countdown", [0, 100])
+def test_a_later_task_has_an_eta_only_if_it_has_a_countdown(app, db, echo, countdown, is_atomic):
+    read = app.task(name="read", bind=True, dhara={"atomic": is_atomic})(lambda self, _: vars(self.request)["eta"])
+    result = (echo.s(1) | read.s().set(countdown=countdown)).delay()
+    run_all(include_scheduled=True)
+    assert bool(result.get(timeout=5)) == bool(countdown)

@@ -110,19 +110,41 @@ def check_attribute(module: Module, node: ast.Attribute) -> Iterator[Finding]:
         is_own = any(getattr_static(task, node.attr, _ABSENT) is not _ABSENT for task in tasks)
     if not is_own and (remedy := _remedy_if_missing(owner, node.attr)):
         yield Finding("W141", f"{ast.unparse(node)} is not supported.", remedy)
-    if is_a(owner, Context) and node.attr in ("chord", "origin") and isinstance(node.ctx, ast.Load):
-        yield Finding("W141", f"{ast.unparse(node)} is always None.", "Pass what the task needs in headers={...}.")
+    if is_a(owner, Context) and isinstance(node.ctx, ast.Load):
+        yield from _check_empty_field(node.value, node.attr)
     if is_a(owner, Context) and node.attr in _metadata.FOLLOWERS and _uses_items(module, parent):
         difference = f"The tasks in {ast.unparse(node)} cannot be read or changed, because they are already enqueued."
         yield Finding("W141", difference, "Set it to None to cancel them, or use self.replace().")
 
 
-def check_getattr(module: Module, node: ast.Call) -> Iterator[Finding]:
-    if getattr(node.func, "id", "") in ("getattr", "hasattr") and len(node.args) > 1:
-        owner, name = node.args[0], module.text(node.args[1])
-        is_own = name in module.assigned or is_a(module.value(owner), Task)  # a project's tasks have their own options
-        if name and not is_own and (remedy := _remedy_if_missing(module.value(owner), name)):
-            yield Finding("W141", f"{ast.unparse(owner)}.{name} is not supported, so it counts as missing.", remedy)
+def check_lookup(module: Module, node: ast.Call | ast.Subscript) -> Iterator[Finding]:
+    """Report an attribute that is read by its name in a string. Most of these reads raise no error if it is missing."""
+    if not (lookup := _owner_and_name(module, node)) or not (name := module.text(lookup[1])):
+        return
+    owner = module.value(lookup[0])
+    is_own = name in module.assigned or is_a(owner, Task)  # a project's tasks have their own options
+    if not is_own and (remedy := _remedy_if_missing(owner, name)):
+        yield Finding("W141", f"{ast.unparse(lookup[0])}.{name} is not supported, so it counts as missing.", remedy)
+    if is_a(owner, Context):
+        yield from _check_empty_field(lookup[0], name)
+
+
+def _owner_and_name(module: Module, node: ast.AST) -> tuple[ast.expr, ast.expr] | None:
+    match node:
+        case ast.Call(ast.Name("getattr" | "hasattr"), [owner, name, *_]):
+            return owner, name
+        case ast.Call(ast.Attribute(holder, "get"), [name, *_]) | ast.Subscript(holder, name, ast.Load()):
+            match module.origin(holder):
+                case ast.Call(ast.Name("vars"), [owner]) | ast.Attribute(owner, "__dict__"):
+                    return owner, name
+            return (holder, name) if is_a(module.value(holder), Context) else None
+    return None
+
+
+def _check_empty_field(request: ast.expr, name: str) -> Iterator[Finding]:
+    if name in ("chord", "origin"):
+        difference = f"{ast.unparse(request)}.{name} is always None."
+        yield Finding("W141", difference, "Pass what the task needs in headers={...}.")
 
 
 def _uses_items(module: Module, parent: Any) -> bool:
@@ -176,7 +198,7 @@ RULES = (
     (ast.Import | ast.ImportFrom, check_import),
     (ast.Constant, check_string),
     (ast.Attribute, check_attribute),
-    (ast.Call, check_getattr),
+    (ast.Call | ast.Subscript, check_lookup),
     (ast.Call, check_called),
     (ast.FunctionDef, check_method),
 )

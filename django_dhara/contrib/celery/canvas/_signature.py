@@ -61,9 +61,7 @@ class Signature(dict[str, Any]):
             self.update({"args": (), "kwargs": {}, "options": {}, "immutable": False, **task})
             return
         self.update(task=getattr(task, "name", task), args=tuple(args or ()), kwargs=dict(kwargs or {}))
-        self.update(options={**(options or {}), **more}, immutable=immutable)
-        if subtask_type:
-            self.subtask_type = subtask_type
+        self.update(options={**(options or {}), **more}, subtask_type=subtask_type or self._kind, immutable=immutable)
 
     def __repr__(self) -> str:
         return self.reprcall()
