@@ -72,7 +72,8 @@ _GENERAL_DIFFERENCES = (
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     (
         "A stopping worker waits only for its --drain-timeout, and then ends its tasks without running `finally`. "
-        "A task with acks_late runs again from the start, and any other task is DEAD."
+        "A task with acks_late runs again from the start, even if `expires` has passed since its first run began. "
+        "Any other task is DEAD."
     ),
     "Stop a worker with a single SIGTERM. A second one interrupts its tasks at once, and SIGQUIT kills it.",
     "Arguments and results are stored in the database, and the admin shows them (see REDACT).",
