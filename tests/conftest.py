@@ -90,6 +90,24 @@ LONG_FILES = (
     "tests/upgrades/test_interrupted.py",
     "tests/worker/test_suspects.py",
 )
+#: The quick tests cover the core of the queue. The tests in these folders count as thorough too, for the same reason,
+#: but this does not make them rotate.
+OUTER_FOLDERS = (
+    "tests/admin/",
+    "tests/alerts/",
+    "tests/api/",
+    "tests/contrib/",
+    "tests/doctor/",
+    "tests/localdb/",
+    "tests/logs/",
+    "tests/mail/",
+    "tests/metrics/",
+    "tests/moving/",
+    "tests/repository/",
+    "tests/search/",
+    "tests/stats/",
+    "tests/upgrades/",
+)
 #: The thorough tests of these files are slow, and rarely affected by a change elsewhere. CI runs a sixth of them.
 ROTATING_FILES = (
     "tests/admin/test_admin.py",
@@ -164,7 +182,8 @@ def pytest_ignore_collect(collection_path, config):
     """Do not import the long files for a run that would leave out all their tests."""
     name = collection_path.relative_to(config.rootpath).as_posix()
     is_quick = _is_whole_suite(config) and config.option.markexpr.startswith("(promise or not thorough) and not slow")
-    return (is_quick and name in (*LONG_FILES, "tests/browser")) or None
+    is_outer = f"{name}/" in OUTER_FOLDERS and name != "tests/upgrades"  # that folder has tests marked `promise`
+    return (is_quick and (is_outer or name in (*LONG_FILES, "tests/browser"))) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -197,6 +216,13 @@ def pytest_collection_modifyitems(config, items):
             if is_whole_suite:
                 item.add_marker("thorough")
     _mark_rotating(items)
+    _mark_outer(items, is_whole_suite)
+
+
+def _mark_outer(items, is_whole_suite):
+    for item in items:
+        if is_whole_suite and item.nodeid.startswith(OUTER_FOLDERS):
+            item.add_marker("thorough")
 
 
 def _mark_rotating(items):

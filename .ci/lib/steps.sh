@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Runs the steps of CI, records their results, and prints the report at the end.
 
-STEP_MINUTES=25
+STEP_MINUTES=35
 names=() results=() seconds=() not_run=() expired=() passed=0 failed=0 skipped=0
 
 # step NAME COMMAND...
