@@ -169,6 +169,11 @@ ROTATING_FILES = (
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
 #: Saving the measurements of three processes can take longer than this test waits for their exit.
 UNMEASURED_PROCESSES += ("tests/processes/test_children_faults.py::test_an_idle_worker_with_children_stops_at_once",)
+#: Measuring adds about a second to the start of each child. These tests wait for one child after another.
+UNMEASURED_PROCESSES += (
+    "tests/processes/test_children.py::test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot",
+    "tests/processes/test_children.py::test_the_worker_exits_with_a_reason_if_children_cannot_start",
+)
 #: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
 QUICK_CASES = 5
 
