@@ -116,7 +116,8 @@ def get_own_option(task: Task, name: str) -> Any:
 
 def get_setting(task: Task, name: str) -> Any:
     """Return the setting from the first app that has it, since a worker serves the tasks of all apps."""
-    return next(filter(None, (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))), None)
+    apps = dict.fromkeys((task.app, *_state.apps()))
+    return next(filter(None, (app.conf[f"task_{name}"] for app in apps)), None)
 
 
 def without_none(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from datetime import timedelta
 from pkgutil import resolve_name
 from typing import Any
 
+from django.conf import settings as django_settings
+
 from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, SETTING_HINTS
 from django_dhara.contrib.celery._unmapped import format_advice
@@ -151,14 +153,16 @@ class Settings(MutableMapping[str, Any]):
 
     def _read_source(self, key: str) -> Any:
         source = self._load_source()
-        return source.get(key, _MISSING) if isinstance(source, Mapping) else getattr(source, key, _MISSING)
+        # Each call of a task reads many settings, and isinstance() is slow on Django's lazy settings.
+        is_mapping = source is not django_settings and isinstance(source, Mapping)
+        return source.get(key, _MISSING) if is_mapping else getattr(source, key, _MISSING)
 
     def _source_keys(self) -> Iterable[str]:
         source = self._load_source()
         return source if isinstance(source, Mapping) else dir(source)
 
     def _load_source(self) -> Any:
-        if isinstance(self._source, str):
+        if self._source is not django_settings and isinstance(self._source, str):
             vars(self)["_source"] = resolve_name(self._source)
         return self._source
 
