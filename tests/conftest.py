@@ -90,8 +90,8 @@ LONG_FILES = (
     "tests/upgrades/test_interrupted.py",
     "tests/worker/test_suspects.py",
 )
-#: The quick tests cover the core of the queue. The tests in these folders count as thorough too, for the same reason,
-#: but this does not make them rotate.
+#: The quick tests cover the core of the queue. Like the long files, these folders run in CI and when you name them.
+#: Being listed here does not make a test rotate.
 OUTER_FOLDERS = (
     "tests/admin/",
     "tests/alerts/",

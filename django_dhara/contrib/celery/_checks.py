@@ -26,7 +26,7 @@ _OPTIONS = [
 ]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
 #: Options without an effect that a project need not hear about, because they only save space or are obsolete.
-_HARMLESS_OPTIONS = {"abstract", "resultrepr_maxsize", "send_events", "store_errors_even_if_ignored", "trail"}
+_HARMLESS_OPTIONS = {"abstract", "resultrepr_maxsize", "send_events", "store_errors_even_if_ignored"}
 _ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.IGNORED_OPTIONS, "expire_seconds"}
 _KEEP_SERIALIZER = " While this setting is present, `check --deploy --tag celery` lists the parameters to look at."
 

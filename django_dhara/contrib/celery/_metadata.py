@@ -16,11 +16,12 @@ REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
 #: The request attributes that list a task's "followers", which are the tasks waiting on it. The `FLOW` section of the
 #: metadata stores the length of each list.
 FOLLOWERS = ("chain", "callbacks", "errbacks")
-#: As in Celery, `vars(request)` has these fields even if the call has not set them.
-_DEFAULTS = {
-    name: getattr(Context, name)
-    for name in ("eta", "expires", "group", "headers", "parent_id", "replaced_task_nesting", "shadow", "is_eager")
-}
+#: As in Celery, `vars(request)` has these fields even if the call has not set them. It cannot have the followers,
+#: because an empty value there means that the function has dropped them.
+_DEFAULTS: dict[str, Any] = dict.fromkeys(
+    ("chord", "eta", "expires", "group", "headers", "origin", "parent_id", "shadow")
+)
+_DEFAULTS |= {"is_eager": False, "replaced_task_nesting": 0}
 
 
 def build_metadata(

@@ -210,7 +210,7 @@ _GROUPED_ATTRIBUTE_HINTS = {
         ),
         "abstract": "A task class is abstract until it is passed to register_task().",
         "add_to_chord": "Use self.replace(group(...)). The chord's body then waits for every task in that group.",
-        "add_trail trail": "Use result.children to list the tasks that a task has enqueued.",
+        "add_trail": "Use result.children to list the tasks that a task has enqueued.",
         "from_config": _SUBCLASS_HINT,
         "OperationalError": "Use django.db.OperationalError, because the database takes the place of the broker.",
         "shadow_name": "Logs and the admin always show the task's real name. Pass any other label in headers={...}.",

@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 
 #: The `apply_async` options that are supported.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
-#: Options that are safe to ignore. They either configure the broker, or control whether to store data that django_dhara
-#: always stores.
+#: Options that do not change how a task runs. They configure the broker, or only affect what its result shows.
 IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
 #: Options that are copied to the task's request. Most of them are set by Celery rather than by the user, and can also
 #: appear in signatures that Celery has serialized.
@@ -387,6 +386,7 @@ def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
 def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPosition) -> dict[str, Any]:
     flow: dict[str, Any] = {"role": position.role, "retry_of": position.retry_of, "needs_lock": position.needs_lock}
     flow |= position.followers
+    flow["detached"] = not options.get("add_to_parent", True)
     if schema := _tenants.get_schema(options):
         flow["inherits_schema"] = position.follows_schema and position.schema == schema
     # The task that calls an errback does not exist in Celery, so it is never published.

@@ -25,6 +25,7 @@ from django_dhara.contrib.celery.exceptions import NotSupported, TaskRevokedErro
 from django_dhara.database.sql import chunks
 from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.states import State
+from django_dhara.tasks import registry
 from django_dhara.tasks.calls import to_task_id
 from django_dhara.telemetry import log_lines
 
@@ -148,9 +149,11 @@ class AsyncResult:
         native = self.native
         if native is None or not native.is_finished:
             return None
+        if not _has_trail(native.task.module_path):
+            return []
         children = _graph.find_children(native.id, str(self.id))
-        if native.state == State.COMPLETED:
-            children |= _graph.find_followers(native.id, str(self.id), ("chain", "body", "callbacks"))
+        if native.state == State.COMPLETED:  # Celery stores a member's result before it sends the chord's body
+            children |= _graph.find_followers(native.id, str(self.id), ("chain", "callbacks"))
         return _build_child_results(children, str(self.id))
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
@@ -470,9 +473,15 @@ def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
     return ids
 
 
+def _has_trail(name: str) -> bool:
+    registry.try_resolve(name)  # this process may not have imported the task yet
+    return getattr(_state.declared.tasks.get(name), "trail", True)
+
+
 def _build_child_results(children: dict[UUID, dict[str, Any]], exclude_id: str) -> list[Any]:
     """Build a `GroupResult` for each group and an `AsyncResult` for each other task, from their request metadata."""
     results: dict[str, Any] = {}
+    attached = set()  # a group is listed whole, unless `add_to_parent=False` applies to all its members
     for row_id, metadata in children.items():
         attributes = _metadata.get_section(metadata, _metadata.REQUEST)
         result, group = AsyncResult(attributes.get("id", str(row_id))), attributes.get("group")
@@ -480,7 +489,9 @@ def _build_child_results(children: dict[UUID, dict[str, Any]], exclude_id: str) 
             results.setdefault(group, GroupResult(group)).results.append(result)
         elif result.id != exclude_id:
             results[result.id] = result
-    return list(results.values())
+        if not _metadata.get_section(metadata, _metadata.FLOW).get("detached"):
+            attached.add(group or result.id)
+    return [result for id_, result in results.items() if id_ in attached]
 
 
 def is_track_started_enabled(name: str | None = None) -> bool:

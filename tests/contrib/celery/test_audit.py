@@ -522,6 +522,8 @@ if False:
     getattr(self.request, "origin", "")  # W141
     self.request.get("children", [])  # W141
     self.request.get("chord")  # W141
+    self.request.get("chain")[0]  # W141
+    hasattr(self.request, "chord"), bool(self.request.get("chain"))
     vars(self.request)["kwargsrepr"]  # W141
     self.request.__dict__.get("origin")  # W141
     self.request.get("tenant"), vars(self.request)["eta"], other.get("children"), self.request.headers.get("origin")

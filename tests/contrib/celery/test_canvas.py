@@ -319,6 +319,27 @@ def test_children_lists_the_tasks_that_a_task_enqueued(app, add, echo, either_ba
     assert [value for _, value in result.collect()] == [0, 1, [3, 4], 2, 3, 4]
 
 
+def test_children_leaves_out_detached_calls_and_the_body_of_a_chord(app, echo, either_backend):
+    @app.task
+    def start():
+        echo.apply_async([1], add_to_parent=False)
+        group(echo.s(2), echo.s(3)).apply_async(add_to_parent=False)
+        (echo.s(4) | echo.s()).apply_async(add_to_parent=False)
+        chord([echo.s(5).set(add_to_parent=False), echo.s(6)], echo.si(7)).delay()
+        return 0
+
+    result = start.delay()
+    run_all()
+    assert [value for _, value in result.collect()] == [0, [5, 6], 5, 6]
+
+
+def test_a_task_without_a_trail_has_no_children(app, echo, either_backend):
+    start = app.task(name="start", trail=False)(lambda: echo.delay(1).id)
+    result = (start.s() | echo.s()).delay()
+    run_all()
+    assert result.parent.children == []
+
+
 def test_a_map_goes_to_the_queue_of_its_task(app, add):
     app.conf.task_routes = {"add": "sums"}
     add.starmap([(1, 2)]).delay()

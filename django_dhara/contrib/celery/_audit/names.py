@@ -103,18 +103,15 @@ def _remedy_if_missing(owner: Any, name: str) -> str | None:
 
 
 def check_attribute(module: Module, node: ast.Attribute) -> Iterator[Finding]:
-    owner, parent = module.value(node.value), module.parent(node)
+    owner = module.value(node.value)
     is_own = node.attr in module.assigned and (is_a(owner, Task) or getattr(node.value, "id", "") == "self")
     if is_a(owner, Task) and not is_own:  # a subclass or an option of the decorator may supply it
         tasks = (task for task in _state.declared.tasks.values() if is_a(task, type(owner)))
         is_own = any(getattr_static(task, node.attr, _ABSENT) is not _ABSENT for task in tasks)
     if not is_own and (remedy := _remedy_if_missing(owner, node.attr)):
         yield Finding("W141", f"{ast.unparse(node)} is not supported.", remedy)
-    if is_a(owner, Context) and isinstance(node.ctx, ast.Load):
-        yield from _check_empty_field(node.value, node.attr)
-    if is_a(owner, Context) and node.attr in _metadata.FOLLOWERS and _uses_items(module, parent):
-        difference = f"The tasks in {ast.unparse(node)} cannot be read or changed, because they are already enqueued."
-        yield Finding("W141", difference, "Set it to None to cancel them, or use self.replace().")
+    if is_a(owner, Context):
+        yield from _check_request_field(module, node, node.value, node.attr)
 
 
 def check_lookup(module: Module, node: ast.Call | ast.Subscript) -> Iterator[Finding]:
@@ -125,8 +122,8 @@ def check_lookup(module: Module, node: ast.Call | ast.Subscript) -> Iterator[Fin
     is_own = name in module.assigned or is_a(owner, Task)  # a project's tasks have their own options
     if not is_own and (remedy := _remedy_if_missing(owner, name)):
         yield Finding("W141", f"{ast.unparse(lookup[0])}.{name} is not supported, so it counts as missing.", remedy)
-    if is_a(owner, Context):
-        yield from _check_empty_field(lookup[0], name)
+    if is_a(owner, Context) and method_of(node) != "hasattr":
+        yield from _check_request_field(module, node, lookup[0], name)
 
 
 def _owner_and_name(module: Module, node: ast.AST) -> tuple[ast.expr, ast.expr] | None:
@@ -141,10 +138,13 @@ def _owner_and_name(module: Module, node: ast.AST) -> tuple[ast.expr, ast.expr] 
     return None
 
 
-def _check_empty_field(request: ast.expr, name: str) -> Iterator[Finding]:
-    if name in ("chord", "origin"):
-        difference = f"{ast.unparse(request)}.{name} is always None."
-        yield Finding("W141", difference, "Pass what the task needs in headers={...}.")
+def _check_request_field(module: Module, node: ast.expr, request: ast.expr, name: str) -> Iterator[Finding]:
+    field = f"{ast.unparse(request)}.{name}"
+    if name in ("chord", "origin") and not isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
+        yield Finding("W141", f"{field} is always None.", "Pass what the task needs in headers={...}.")
+    if name in _metadata.FOLLOWERS and _uses_items(module, module.parent(node)):
+        difference = f"The tasks in {field} cannot be read or changed, because they are already enqueued."
+        yield Finding("W141", difference, "Set it to None to cancel them, or use self.replace().")
 
 
 def _uses_items(module: Module, parent: Any) -> bool:

@@ -98,6 +98,8 @@ class Task:
     # These options are only accepted for compatibility: results and start times are always stored.
     ignore_result: bool = _from_app(lambda task: task.app.conf.task_ignore_result, fixed=False)
     track_started: bool = _from_app(lambda task: task.app.conf.task_track_started, fixed=False)
+    #: If False, `AsyncResult.children` does not list the tasks that this task starts.
+    trail = True
     #: Expected errors. They make the task DEAD, but are neither reported nor counted among the dead letters.
     throws: Sequence[type[BaseException]] = ()
     #: A rate such as "10/m". The limit is shared by all workers.

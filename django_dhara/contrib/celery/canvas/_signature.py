@@ -61,7 +61,9 @@ class Signature(dict[str, Any]):
             self.update({"args": (), "kwargs": {}, "options": {}, "immutable": False, **task})
             return
         self.update(task=getattr(task, "name", task), args=tuple(args or ()), kwargs=dict(kwargs or {}))
-        self.update(options={**(options or {}), **more}, subtask_type=subtask_type or self._kind, immutable=immutable)
+        self.update(options={**(options or {}), **more}, immutable=immutable)
+        if subtask_type:  # Celery always has this key, but adding it would change the keys of unique tasks and locks
+            self.subtask_type = subtask_type
 
     def __repr__(self) -> str:
         return self.reprcall()

@@ -197,6 +197,16 @@ def children(t):
 
 
 @case
+def children_of_detached_calls_and_of_a_header(t):
+    calls = [t.step("b").set(add_to_parent=False), t.step("c")]
+    parent = t.send("a", calls=calls).delay()
+    first = (t.step("d") | t.step("e").set(add_to_parent=False)).delay().parent
+    header = (group(t.step("f"), t.step("g")) | t.step("h")).delay().parent
+    yield
+    return [[seen(child) for child in each.children] for each in (parent, first, *header.results)]
+
+
+@case
 def frozen_ids(t):
     flows = [t.step("a"), t.step("b") | t.step("c"), chord([t.step("d"), t.step("e")], t.step("f"))]
     flows.append(group(t.step("g"), t.step("h")))
