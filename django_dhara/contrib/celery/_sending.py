@@ -401,6 +401,6 @@ def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPositio
 
 def ancestor_ids() -> dict[str, Any]:
     """Return the `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
-    if (caller := _state.get_current_task()) is None:
+    if (caller := _state.get_worker_task()) is None:
         return {}
     return _options.without_none({"parent_id": caller.request.id, "root_id": caller.request.root_id})

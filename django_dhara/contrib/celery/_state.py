@@ -78,6 +78,11 @@ def get_current_task() -> Task | None:
     return next((task for task, _ in reversed(calls.get())), None)
 
 
+def get_worker_task() -> Task | None:
+    """Return the task that is being run, and not one that it has called as a function."""
+    return next((task for task, _ in reversed(calls.get()) if not task.request.called_directly), None)
+
+
 def apps() -> list[Celery]:
     """Return the apps that the project has created, or the default app if it has created none."""
     return [app for app in declared.apps if not app.is_implicit] or [get_current_app()]

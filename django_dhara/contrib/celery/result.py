@@ -122,17 +122,24 @@ class AsyncResult:
 
     @property
     def name(self) -> str | None:
-        return native.task.module_path if (native := self.native) else None
+        return call.task.module_path if (call := self._latest_call()) else None
 
     @property
     @blocking
     def args(self) -> list[Any] | None:
-        return _arguments.decode_from_result(native)[0] if (native := self.native) else None
+        return _arguments.decode_from_result(call)[0] if (call := self._latest_call()) else None
 
     @property
     @blocking
     def kwargs(self) -> dict[str, Any] | None:
-        return _arguments.decode_from_result(native)[1] if (native := self.native) else None
+        return _arguments.decode_from_result(call)[1] if (call := self._latest_call()) else None
+
+    @blocking
+    def _latest_call(self) -> TaskResult | None:
+        """Return the task's last retry or replacement. If that is a group or was pruned, return the task itself."""
+        native = self.native
+        successors = list(_lookup.iter_successors(native, skip_pruned=True)) if native else []
+        return successors[0] if len(successors) == 1 else native
 
     def as_list(self) -> list[str]:
         """Return the id of this task and the ids of the steps before it."""

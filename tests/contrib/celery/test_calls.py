@@ -133,6 +133,12 @@ def test_the_queue_of_a_call_overrides_the_task_which_overrides_the_route(app, e
     assert row(echo.apply_async(["routed"], queue="celery")).queue == "default"
 
 
+@pytest.mark.parametrize(("key", "queue"), [("a?c", "default"), ("a[b]c", "default"), ("a?*", "routed")])
+def test_a_route_is_a_pattern_only_if_it_has_a_star(app, key, queue):
+    app.conf.task_routes = {key: "routed"}
+    assert row(app.task(name="abc")(lambda: None).delay()).queue == queue
+
+
 def test_none_clears_the_tasks_own_option(app, echo):
     echo.queue, echo.priority, echo.expires = "own", 5, 60
     stored = row(echo.apply_async([1]))

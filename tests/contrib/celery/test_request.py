@@ -424,3 +424,35 @@ def test_a_later_task_has_an_eta_only_if_it_has_a_countdown(app, db, echo, count
     result = (echo.s(1) | read.s().set(countdown=countdown)).delay()
     run_all(include_scheduled=True)
     assert bool(result.get(timeout=5)) == bool(countdown)
+
+
+def test_a_task_that_is_called_as_a_function_does_not_hide_the_running_task(app, either_backend):
+    leaf = app.task(name="leaf", bind=True)(lambda self: [self.request.parent_id, self.request.root_id])
+
+    @app.task(name="inner")
+    def inner():
+        leaf.delay()
+        return [app.current_task.name, getattr(app.current_worker_task, "name", None)]
+
+    @app.task(name="outer")
+    def outer():
+        return inner()
+
+    result = outer.delay()
+    run_all()
+    assert [value for _, value in result.collect()] == [["inner", "outer"], [result.id, result.id]]
+    assert inner() == ["inner", None]
+
+
+def test_a_result_shows_the_call_of_its_last_retry_or_replacement(app, either_backend, add):
+    @app.task(bind=True, name="again")
+    def again(self, is_replaced, number=0):
+        if is_replaced:
+            raise self.replace(add.s(1, 2))
+        if not number:
+            raise self.retry(kwargs={"number": 1}, countdown=0)
+
+    results = again.delay(False), again.delay(True)
+    run_all()
+    shown = [(result.name, result.args, result.kwargs) for result in results]
+    assert shown == [("again", [False], {"number": 1}), (add.name, [1, 2], {})]

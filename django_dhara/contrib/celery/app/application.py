@@ -145,7 +145,9 @@ class Celery:
     def current_task(self) -> BaseTask | None:
         return _state.get_current_task()
 
-    current_worker_task = current_task
+    @property
+    def current_worker_task(self) -> BaseTask | None:
+        return _state.get_worker_task()
 
     @property
     def timezone(self) -> tzinfo:
