@@ -118,7 +118,8 @@ _GROUPED_ATTRIBUTE_HINTS = {
         "periodic_task": _DECORATOR_HINT,
     },
     "celery._state celery.app": {
-        "default_app get_current_worker_task pop_current_task push_current_task set_default_app": _CURRENT_APP_HINT,
+        "get_current_worker_task": "Use app.current_worker_task.",
+        "default_app pop_current_task push_current_task set_default_app": _CURRENT_APP_HINT,
         "_task_stack": "Use current_task. A library that needs this, such as celery-batches, requires Celery's worker.",
         "disable_trace enable_trace": _CURRENT_APP_HINT,
         "connect_on_app_finalize": "Use app.on_after_finalize.connect.",

@@ -250,7 +250,8 @@ def find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
 
 
 def _match_route(name: str, routes: Mapping[Any, Any]) -> Any:
-    patterns = (key for key in routes if isinstance(key, re.Pattern) or "*" in key)  # as in Celery, `?` is not enough
+    # As in Celery, a string is a pattern only if it contains `*`.
+    patterns = (key for key in routes if isinstance(key, re.Pattern) or "*" in key)
     matching_keys = (
         key for key in patterns if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key))
     )

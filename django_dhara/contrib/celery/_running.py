@@ -345,7 +345,8 @@ def _run_with_retries(
 ) -> tuple[Context, str, Any]:
     retries, throw = options.get("retries") or 0, options.get("throw")
     delivery = {"is_eager": True, **{name: options.get(name) for name in ("exchange", "routing_key", "priority")}}
-    attributes = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestor_ids()}
+    attributes = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True}
+    attributes |= _sending.ancestor_ids(is_eager=True)
     attributes |= {name: options[name] for name in ("parent_id", "root_id") if options.get(name)}
     while True:
         request = Context(attributes, args=args, kwargs=kwargs, retries=retries)

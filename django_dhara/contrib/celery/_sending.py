@@ -399,8 +399,11 @@ def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPositio
     return flow
 
 
-def ancestor_ids() -> dict[str, Any]:
-    """Return the `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
-    if (caller := _state.get_worker_task()) is None:
+def ancestor_ids(*, is_eager: bool = False) -> dict[str, Any]:
+    """Return the `parent_id` and `root_id` for a call made by the running task, or {} outside a task.
+
+    As in Celery, only an eager call loses them inside a task that was called as a function.
+    """
+    if (caller := _state.get_current_task() if is_eager else _state.get_worker_task()) is None:
         return {}
     return _options.without_none({"parent_id": caller.request.id, "root_id": caller.request.root_id})

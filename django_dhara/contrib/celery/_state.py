@@ -79,7 +79,7 @@ def get_current_task() -> Task | None:
 
 
 def get_worker_task() -> Task | None:
-    """Return the task that is being run, and not one that it has called as a function."""
+    """Return the running task, skipping tasks that were called as functions."""
     return next((task for task, _ in reversed(calls.get()) if not task.request.called_directly), None)
 
 

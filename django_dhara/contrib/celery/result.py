@@ -136,7 +136,7 @@ class AsyncResult:
 
     @blocking
     def _latest_call(self) -> TaskResult | None:
-        """Return the task's last retry or replacement. If that is a group or was pruned, return the task itself."""
+        """Return the task's last retry or replacement. If there is not exactly one, return the task itself."""
         native = self.native
         successors = list(_lookup.iter_successors(native, skip_pruned=True)) if native else []
         return successors[0] if len(successors) == 1 else native
@@ -156,9 +156,10 @@ class AsyncResult:
         native = self.native
         if native is None or not native.is_finished:
             return None
-        if not _has_trail(native.task.module_path):
+        call = self._latest_call() or native
+        if not _has_trail(call.task.module_path):
             return []
-        children = _graph.find_children(native.id, str(self.id))
+        children = _graph.find_children(call.id, str(self.id))
         if native.state == State.COMPLETED:  # Celery stores a member's result before it sends the chord's body
             children |= _graph.find_followers(native.id, str(self.id), ("chain", "callbacks"))
         return _build_child_results(children, str(self.id))

@@ -456,3 +456,34 @@ def test_a_result_shows_the_call_of_its_last_retry_or_replacement(app, either_ba
     run_all()
     shown = [(result.name, result.args, result.kwargs) for result in results]
     assert shown == [("again", [False], {"number": 1}), (add.name, [1, 2], {})]
+
+
+@pytest.mark.parametrize("trail", [True, False])
+def test_the_children_of_a_replaced_task_are_those_of_its_replacement(app, either_backend, echo, trail):
+    @app.task(name="second", trail=trail)
+    def second():
+        echo.delay(1)
+
+    @app.task(name="first", bind=True, trail=not trail)
+    def first(self):
+        raise self.replace(second.s())
+
+    result = first.delay()
+    run_all()
+    assert [child.get() for child in result.children] == [1] * trail
+
+
+def test_a_task_that_a_thread_calls_as_a_function_can_report_for_the_running_task(app, either_backend):
+    @app.task(name="report")
+    def report(task_id):
+        outer.update_state(task_id, "HALF")
+
+    @app.task(name="outer", bind=True)
+    def outer(self):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(report, self.request.id).result()
+        return self.AsyncResult(self.request.id).state
+
+    result = outer.delay()
+    run_all()
+    assert result.get(timeout=5) == "HALF"

@@ -326,7 +326,7 @@ class Task:
             NotSupported: `state` is a final state, or `task_id` names another task.
         """
         request = self.request
-        if task_id is not None and _state.get_current_task() is None:  # a thread that the function has started
+        if task_id is not None and _state.get_worker_task() is None:  # a thread that the function has started
             request = _state.running.get(task_id, request)
         if state in states.READY_STATES or task_id not in (None, request.id):
             raise NotSupported(
