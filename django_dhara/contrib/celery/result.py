@@ -121,25 +121,19 @@ class AsyncResult:
         return getattr(status.source, "finished_at", None) if status.state in states.READY_STATES else None
 
     @property
+    @blocking
     def name(self) -> str | None:
-        return call.task.module_path if (call := self._latest_call()) else None
+        return _latest_call(native).task.module_path if (native := self.native) else None
 
     @property
     @blocking
     def args(self) -> list[Any] | None:
-        return _arguments.decode_from_result(call)[0] if (call := self._latest_call()) else None
+        return _arguments.decode_from_result(_latest_call(native))[0] if (native := self.native) else None
 
     @property
     @blocking
     def kwargs(self) -> dict[str, Any] | None:
-        return _arguments.decode_from_result(call)[1] if (call := self._latest_call()) else None
-
-    @blocking
-    def _latest_call(self) -> TaskResult | None:
-        """Return the task's last retry or replacement. If there is not exactly one, return the task itself."""
-        native = self.native
-        successors = list(_lookup.iter_successors(native, skip_pruned=True)) if native else []
-        return successors[0] if len(successors) == 1 else native
+        return _arguments.decode_from_result(_latest_call(native))[1] if (native := self.native) else None
 
     def as_list(self) -> list[str]:
         """Return the id of this task and the ids of the steps before it."""
@@ -152,11 +146,14 @@ class AsyncResult:
     @property
     @blocking
     def children(self) -> list[Any] | None:
-        """The results of the tasks this task enqueued and, once it has succeeded, of its next steps and callbacks."""
+        """The results of the tasks this task enqueued and, once it has succeeded, of its next steps and callbacks.
+
+        This leaves out the body of a chord and calls with `add_to_parent=False`, and is empty with `trail=False`.
+        """
         native = self.native
         if native is None or not native.is_finished:
             return None
-        call = self._latest_call() or native
+        call = _latest_call(native)
         if not _has_trail(call.task.module_path):
             return []
         children = _graph.find_children(call.id, str(self.id))
@@ -479,6 +476,12 @@ def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
         else:
             ids.append(step_result.id)
     return ids
+
+
+def _latest_call(native: TaskResult) -> TaskResult:
+    """Return the task's last retry or replacement. If there is not exactly one, return the task itself."""
+    successors = list(_lookup.iter_successors(native, skip_pruned=True))
+    return successors[0] if len(successors) == 1 else native
 
 
 def _has_trail(name: str) -> bool:

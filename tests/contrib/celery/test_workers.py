@@ -77,7 +77,7 @@ def test_a_redelivered_task_finds_the_state_that_it_has_reported(crew, shop, die
 
 
 @pytest.mark.parametrize(("snoozed", "state"), [(0, "SUCCESS"), (1, "REVOKED")])
-def test_an_interrupted_task_expires_only_if_it_was_also_requeued(crew, shop, tmp_path, snoozed, state):
+def test_an_interrupted_first_run_expires_only_if_the_task_has_also_snoozed(crew, shop, tmp_path, snoozed, state):
     started, may_end = tmp_path / "started", tmp_path / "may_end"
     worker = crew.start("--drain-timeout", "0.1", settings=SHOP)
     result = shop.note_late.apply_async([str(started), str(may_end)], expires=600)
