@@ -47,11 +47,16 @@ MAX_PAUSE_SECONDS = 30
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call together with its callbacks and errbacks in one transaction."""
+    """Enqueue a call together with its callbacks and errbacks in one transaction.
+
+    A retry adds none. Those of the first call are still waiting, and an override may have supplied them again.
+    """
+    own_position = _sending.get_position(task, options)
+    if own_position.retry_of or _sending.find_bypassed_retry(task, options):
+        options = _options.without_keys(options, "link", "link_error")
     callbacks, errbacks = (_to_signatures(options.get(name)) for name in ("link", "link_error"))
     if not (callbacks or errbacks):
         return _sending.send(task, args, kwargs, options)
-    header = _sending.get_position(task, options).header
     with _lookup.get_backend().atomic():
         result = _sending.send(task, args, kwargs, options)
         for callback in callbacks:
@@ -62,7 +67,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
             # The relay inherits the schema from `position`.
             headers = _options.without_keys(options.get("headers") or {}, _tenants.HEADER)
             relay.set(queue=row.task.queue_name, headers=headers or None)
-            relay.enqueue(replace(position, after=to_after([row, *header]), when="dead"))
+            relay.enqueue(replace(position, after=to_after([row, *own_position.header]), when="dead"))
     return result
 
 

@@ -202,7 +202,7 @@ def _is_put_off(returned: Any, callbacks: list[Any]) -> bool:
 bypassed_retries: deque[tuple[tuple[str, str, int], AsyncResult]] = deque(maxlen=1000)
 
 
-def _find_bypassed_retry(task: Task, options: Mapping[str, Any]) -> AsyncResult | None:
+def find_bypassed_retry(task: Task, options: Mapping[str, Any]) -> AsyncResult | None:
     key = task.name, str(options.get("task_id")), options.get("retries", 0)
     return dict(bypassed_retries.copy()).get(key) if key[2] else None
 
@@ -227,7 +227,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     This function only counts the call's callbacks and errbacks. The `_links` module enqueues them.
     """
     position = get_position(task, raw_options)
-    if not position.retry_of and (retry := _find_bypassed_retry(task, raw_options)):
+    if not position.retry_of and (retry := find_bypassed_retry(task, raw_options)):
         return retry
     options = _options.given_options(_options.without_keys(raw_options, "dhara_place"))
     if "task_id" in options:
@@ -252,7 +252,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
             f"A call of {task.name} with the task_id {options['task_id']!r} is already waiting, so this call adds no "
             "task, and the waiting one keeps its time and options. Revoke it first, or use another id."
         )
-    result = AsyncResult(str(options.get("task_id", enqueued.id)))
+    result = AsyncResult(str(options.get("task_id", position.continues or enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
     result.schema = _tenants.get_schema(options)

@@ -987,6 +987,10 @@ SEND = "super().apply_async(*args, **options)"
         ),
         ("return try_again(super().apply_async, *args, **options)", False),
         ("sent.append(SEND)", False),
+        ("try:\n    return prepare()\nfinally:\n    SEND", False),
+        ("match mode:\n    case 1:\n        return SEND", True),
+        ("match mode:\n    case 1:\n        return\n    case _:\n        SEND", True),
+        ("match mode:\n    case 1:\n        raise TypeError\n    case _:\n        SEND", False),
         ("if skips:\n    skipped.send(self)\n    return\nSEND", True),
         ("return self._delay(*args, **options)", False),
         ("transaction.on_commit(lambda: self._send(*args, **options))", False),
@@ -998,3 +1002,23 @@ def test_an_override_is_reported_if_it_may_hold_a_call_back(audit, tmp_path, bod
     )
     messages = [each.msg for each in check_file("audited", tmp_path / "audited.py")]
     assert any("holds a call back" in each for each in messages) == holds_back
+
+
+@pytest.mark.parametrize(
+    ("body", "words"),
+    [
+        ("args = ('acme', *args)", ["positional arguments"]),
+        ("key = hash(args)", ["positional arguments"]),
+        ("options.setdefault('link_error', add.s())", ["`link_error`"]),
+        ("options.update(link=add.s())", ["`link`"]),
+        ("is_single = not (options.get('chord') or options['group_id'])", ["`chord`, `group_id`"]),
+        ("print(task_id, args[0])", ["positional arguments", "`task_id`"]),
+        ("args = args or ()\ntask_id = task_id or 'new'\nkwargs['tenant'] = options['queue'] = chord", []),
+    ],
+)
+def test_an_override_is_reported_if_it_uses_what_differs_in_a_flow(audit, tmp_path, body, words):
+    body += "\nreturn super().apply_async(args or (), kwargs, task_id=task_id, **options)"
+    audit(f"class Own(Task):\n    def apply_async(self, args, kwargs, task_id, **options):\n{indent(body, ' ' * 8)}")
+    messages = [each.msg for each in check_file("audited", tmp_path / "audited.py") if "flow" in each.msg]
+    assert len(messages) == len(words)
+    assert all(any(word in each for each in messages) for word in words)

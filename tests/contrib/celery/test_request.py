@@ -199,6 +199,60 @@ def test_a_retry_keeps_the_tenant_that_apply_async_adds_and_a_hook_takes_out(app
     assert (result.get(), seen) == ("done", [("acme", 0, result.parent.id), ("acme", 1, result.parent.id)])
 
 
+@pytest.mark.parametrize("way", ["retry", "replace"])
+def test_a_new_row_of_a_task_is_published_under_the_id_of_that_task(app, db, way):
+    returned, published = [], []
+
+    class Recording(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            returned.append(super().apply_async(args, kwargs, **options))
+            return returned[-1]
+
+    def record(headers, **named):
+        published.append(headers["id"])
+
+    @app.task(base=Recording, bind=True)
+    def export(self, page):
+        if page == 2:
+            return page
+        return self.retry([2], countdown=0) if way == "retry" else self.replace(self.s(2))
+
+    signals.after_task_publish.connect(record)
+    try:
+        result = export.delay(1)
+        run_all()
+    finally:
+        signals.after_task_publish.disconnect(record)
+    assert published == [each.id for each in returned] == [result.id] * 2
+    assert returned[-1].get() == 2
+
+
+@pytest.mark.parametrize("option", ["link", "link_error"])
+@pytest.mark.parametrize("is_buffered", [False, True])
+def test_a_link_that_apply_async_adds_runs_once_despite_retries(app, db, option, is_buffered):
+    seen, buffer = [], []
+    notify = app.task(name="notify")(lambda value: seen.append(value))
+
+    class Linking(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            send = partial(super().apply_async, args, kwargs, **{option: notify.s()} | options)
+            return buffer.append(send) if is_buffered and options.get("retries") else send()
+
+    @app.task(base=Linking, bind=True)
+    def export(self, page):
+        if page == 1:
+            self.retry([2], countdown=0)
+        return 1 / (option == "link")
+
+    result = export.delay(1)
+    with pytest.warns(UserWarning, match="did not enqueue a retry") if is_buffered else nullcontext():
+        run_one()
+    for send in buffer:
+        send()
+    run_all()
+    assert seen == [1 if option == "link" else result.id]
+
+
 BYPASSED = ["drops it", "rejects it", "puts it off twice", "buffers it"]
 
 

@@ -26,6 +26,8 @@ from django_dhara.contrib.celery.canvas import Signature
 _SENDER_RE = re.compile(r"(apply_async|send_task|\._?(apply|delay)|(self|super\(\))\._?(send|enqueue|dispatch))$")
 #: Functions that keep a callable for later.
 _KEEPERS = ("add", "append", "appendleft", "extend", "insert", "partial", "put", "setdefault")
+#: The options that Celery sets in a flow, a retry or a replacement, and that an override does not get in the same way.
+_FLOW_OPTIONS = ("chain", "chord", "group_id", "group_index", "link", "link_error", "parent_id", "root_id", "task_id")
 
 
 def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
@@ -55,6 +57,37 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         yield Finding("W142", difference, "In flows and links, use a class that always enqueues its call at once.")
 
 
+def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
+    if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
+        return
+    inner = [each for statement in node.body for each in ast.walk(statement)]
+    parameters = [each.arg for each in (*node.args.posonlyargs, *node.args.args, node.args.vararg) if each]
+    used = {each.id for each in inner if isinstance(each, ast.Name) and not _is_passed_on(module, each)}
+    if used.intersection(parameters[1:2]):
+        difference = (
+            "In a flow, this apply_async() is called before the previous result exists. That result is missing from "
+            "the positional arguments here, and is put before all of them later."
+        )
+        yield Finding("W142", difference, "Read and add only keyword arguments, or keep these tasks out of flows.")
+    names = used.intersection([*parameters, *(each.arg for each in node.args.kwonlyargs)])
+    names |= {module.text(each) for each in inner}
+    names |= {key for each in inner for key, value in keywords_of(each).items() if ast.unparse(value) != key}
+    if options := [f"`{name}`" for name in _FLOW_OPTIONS if name in names]:
+        difference = (
+            f"This apply_async() uses {', '.join(options)}. It does not get the ids that Celery sets in a flow, or the "
+            "links that a retry or a replacement inherits, so such a call looks like a single one."
+        )
+        yield Finding("W142", difference, "If that matters, decide in the task from self.request, or in the caller.")
+
+
+def _is_passed_on(module: Module, node: ast.Name) -> bool:
+    """Return whether this use of a variable only sends it, as in `apply_async(args)`, or gives it a default."""
+    user = next(each for each in module.ancestors(node) if not isinstance(each, ast.BoolOp | ast.keyword | ast.Starred))
+    if isinstance(user, ast.Assign):
+        return [ast.unparse(each) for each in user.targets] == [node.id]
+    return isinstance(user, ast.Call) and bool(_SENDER_RE.search(ast.unparse(user.func)))
+
+
 def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:
     """Return whether each path sends the call or raises an error, or None if a path goes on without having done so."""
     for statement in body:
@@ -74,7 +107,12 @@ def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:
 
 def _branches(statement: ast.stmt) -> list[list[ast.stmt]]:
     if isinstance(statement, ast.Try):
-        return [[*statement.body, *statement.orelse], *(handler.body for handler in statement.handlers)]
+        paths = [[*statement.body, *statement.orelse], *(handler.body for handler in statement.handlers)]
+        return [[*statement.finalbody, *path] for path in paths]  # `finally` runs however the path ends
+    if isinstance(statement, ast.Match):
+        last_case = statement.cases[-1]
+        has_default = isinstance(last_case.pattern, ast.MatchAs) and not (last_case.pattern.pattern or last_case.guard)
+        return [*(case.body for case in statement.cases), *([] if has_default else [[]])]
     if isinstance(statement, ast.If):
         return [statement.body, statement.orelse]
     return [statement.body] if isinstance(statement, ast.With) else []
@@ -123,5 +161,6 @@ def _runs_on_commit(module: Module, node: ast.AST, function: Function) -> bool:
 RULES = (
     (ast.FunctionDef, check_skipped_override),
     (ast.FunctionDef, check_override),
+    (ast.FunctionDef, check_override_inputs),
     (ast.Call, check_lock_before_call),
 )
