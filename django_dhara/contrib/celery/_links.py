@@ -47,13 +47,13 @@ MAX_PAUSE_SECONDS = 30
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call together with its callbacks and errbacks in one transaction.
-
-    A retry adds none. Those of the first call are still waiting, and an override may have supplied them again.
-    """
+    """Enqueue a call together with its callbacks and errbacks in one transaction."""
     own_position = _sending.get_position(task, options)
-    if own_position.retry_of or _sending.find_bypassed_retry(task, options):
-        options = _options.without_keys(options, "link", "link_error")
+    if not own_position.retry_of and (retry := _sending.find_bypassed_retry(task, options)):
+        return retry
+    if own_position.retry_of:  # the links of the first call are still waiting, so an override must not add them again
+        inherited = [option for name, option in _sending.LINK_OPTIONS.items() if own_position.followers.get(name)]
+        options = _options.without_keys(options, *inherited)
     callbacks, errbacks = (_to_signatures(options.get(name)) for name in ("link", "link_error"))
     if not (callbacks or errbacks):
         return _sending.send(task, args, kwargs, options)

@@ -53,6 +53,8 @@ _REQUEST_OPTIONS = (
     "group_index",
     "shadow",
 )
+#: The option that fills each of the request's lists of links.
+LINK_OPTIONS = {"callbacks": "link", "errbacks": "link_error"}
 ROUTE_HINT = "A route can set queue, priority and headers."
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
 KNOWN_OPTIONS = {
@@ -198,7 +200,7 @@ def _is_put_off(returned: Any, callbacks: list[Any]) -> bool:
 
 
 #: The latest retries that were enqueued without `apply_async`, by task name, id and number. If an override has only put
-#: the call off, `send()` recognizes it when it arrives.
+#: the call off, `_links.send()` recognizes it when it arrives.
 bypassed_retries: deque[tuple[tuple[str, str, int], AsyncResult]] = deque(maxlen=1000)
 
 
@@ -227,8 +229,6 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     This function only counts the call's callbacks and errbacks. The `_links` module enqueues them.
     """
     position = get_position(task, raw_options)
-    if not position.retry_of and (retry := find_bypassed_retry(task, raw_options)):
-        return retry
     options = _options.given_options(_options.without_keys(raw_options, "dhara_place"))
     if "task_id" in options:
         options["task_id"] = _lookup.decode_id(options["task_id"])
@@ -394,7 +394,7 @@ def _flow_metadata(task: Task, options: Mapping[str, Any], position: FlowPositio
         _is_published_by_worker(task, position) and position.role != "errbacks" and _publishing.has_receivers()
     )
     flow["published_to"] = flow["unpublished"] and options.get("dhara_published_to")
-    for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
+    for name, option in LINK_OPTIONS.items():
         flow[name] = position.followers.get(name, 0) + len(_options.as_list(options.get(option)))
     return flow
 

@@ -987,7 +987,9 @@ SEND = "super().apply_async(*args, **options)"
         ),
         ("return try_again(super().apply_async, *args, **options)", False),
         ("sent.append(SEND)", False),
-        ("try:\n    return prepare()\nfinally:\n    SEND", False),
+        ("try:\n    prepare()\nfinally:\n    SEND", False),
+        ("try:\n    if skips:\n        return\n    SEND\nfinally:\n    add.delay()", True),
+        ("match SEND:\n    case 1:\n        return", False),
         ("match mode:\n    case 1:\n        return SEND", True),
         ("match mode:\n    case 1:\n        return\n    case _:\n        SEND", True),
         ("match mode:\n    case 1:\n        raise TypeError\n    case _:\n        SEND", False),
@@ -1009,8 +1011,15 @@ def test_an_override_is_reported_if_it_may_hold_a_call_back(audit, tmp_path, bod
     [
         ("args = ('acme', *args)", ["positional arguments"]),
         ("key = hash(args)", ["positional arguments"]),
-        ("options.setdefault('link_error', add.s())", ["`link_error`"]),
-        ("options.update(link=add.s())", ["`link`"]),
+        ("args = [1] + list(args)", ["positional arguments"]),
+        ("options.setdefault('link_error', add.s())", ["A link"]),
+        ("options.update(link=add.s())", ["A link"]),
+        ("options = {'link': add.s(), **options}", ["A link"]),
+        ("link_error = link_error or add.s()", ["A link"]),
+        ("if 'group_id' in options:\n    pass", ["`group_id`"]),
+        ("Parcel.objects.create(task_id=1, extra={'root_id': 2})", []),
+        ("if args is None:\n    args = ()\nargs = tuple(() if not args else args)", []),
+        ("args, kwargs = args or (), kwargs or {}\ntry_again(super().apply_async, args, kwargs, **options)", []),
         ("is_single = not (options.get('chord') or options['group_id'])", ["`chord`, `group_id`"]),
         ("print(task_id, args[0])", ["positional arguments", "`task_id`"]),
         ("args = args or ()\ntask_id = task_id or 'new'\nkwargs['tenant'] = options['queue'] = chord", []),
@@ -1019,6 +1028,6 @@ def test_an_override_is_reported_if_it_may_hold_a_call_back(audit, tmp_path, bod
 def test_an_override_is_reported_if_it_uses_what_differs_in_a_flow(audit, tmp_path, body, words):
     body += "\nreturn super().apply_async(args or (), kwargs, task_id=task_id, **options)"
     audit(f"class Own(Task):\n    def apply_async(self, args, kwargs, task_id, **options):\n{indent(body, ' ' * 8)}")
-    messages = [each.msg for each in check_file("audited", tmp_path / "audited.py") if "flow" in each.msg]
-    assert len(messages) == len(words)
+    messages = [each.msg for each in check_file("audited", tmp_path / "audited.py") if each.id == "dhara.W142"]
+    assert len(messages) == len(words) + 1  # each override is also skipped by beat
     assert all(any(word in each for each in messages) for word in words)

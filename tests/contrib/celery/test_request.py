@@ -253,6 +253,24 @@ def test_a_link_that_apply_async_adds_runs_once_despite_retries(app, db, option,
     assert seen == [1 if option == "link" else result.id]
 
 
+def test_apply_async_can_add_the_first_errback_to_a_retry(app, db):
+    seen = []
+    notify, ignored = app.task(name="notify")(lambda id_: seen.append(id_)), app.task(name="no")(lambda id_: 1 / 0)
+
+    class Linking(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            return super().apply_async(args, kwargs, **{"link_error": notify.s()} | options)
+
+    @app.task(base=Linking, bind=True)
+    def export(self, page):
+        return self.retry([2], countdown=0, link_error=ignored.s()) if page == 1 else 1 / 0
+
+    result = app.send_task(export.name, [1])
+    with pytest.warns(UserWarning, match="ignores `link`"):
+        run_all()
+    assert seen == [result.id]
+
+
 BYPASSED = ["drops it", "rejects it", "puts it off twice", "buffers it"]
 
 

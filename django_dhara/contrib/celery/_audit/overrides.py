@@ -26,8 +26,8 @@ from django_dhara.contrib.celery.canvas import Signature
 _SENDER_RE = re.compile(r"(apply_async|send_task|\._?(apply|delay)|(self|super\(\))\._?(send|enqueue|dispatch))$")
 #: Functions that keep a callable for later.
 _KEEPERS = ("add", "append", "appendleft", "extend", "insert", "partial", "put", "setdefault")
-#: The options that Celery sets in a flow, a retry or a replacement, and that an override does not get in the same way.
-_FLOW_OPTIONS = ("chain", "chord", "group_id", "group_index", "link", "link_error", "parent_id", "root_id", "task_id")
+#: The options that Celery passes to `apply_async()` for a task of a flow.
+_FLOW_IDS = ("chain", "chord", "group_id", "group_index", "parent_id", "root_id", "task_id")
 
 
 def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
@@ -60,32 +60,52 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
 def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
     if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
         return
-    inner = [each for statement in node.body for each in ast.walk(statement)]
     parameters = [each.arg for each in (*node.args.posonlyargs, *node.args.args, node.args.vararg) if each]
-    used = {each.id for each in inner if isinstance(each, ast.Name) and not _is_passed_on(module, each)}
-    if used.intersection(parameters[1:2]):
+    variables = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
+    read = {each.id for each in variables if isinstance(each.ctx, ast.Load) and not _is_passed_on(module, each)}
+    if read.intersection(parameters[1:2]):
         difference = (
-            "In a flow, this apply_async() is called before the previous result exists. That result is missing from "
-            "the positional arguments here, and is put before all of them later."
+            "In a flow, the positional arguments of this apply_async() lack the previous task's result. "
+            "Dhara inserts it as the first argument when the task runs."
         )
         yield Finding("W142", difference, "Read and add only keyword arguments, or keep these tasks out of flows.")
-    names = used.intersection([*parameters, *(each.arg for each in node.args.kwonlyargs)])
-    names |= {module.text(each) for each in inner}
-    names |= {key for each in inner for key, value in keywords_of(each).items() if ast.unparse(value) != key}
-    if options := [f"`{name}`" for name in _FLOW_OPTIONS if name in names]:
-        difference = (
-            f"This apply_async() uses {', '.join(options)}. It does not get the ids that Celery sets in a flow, or the "
-            "links that a retry or a replacement inherits, so such a call looks like a single one."
-        )
-        yield Finding("W142", difference, "If that matters, decide in the task from self.request, or in the caller.")
+    keys = set(_option_keys(module, node))
+    if ids := [f"`{name}`" for name in _FLOW_IDS if name in keys or (name in read and name in parameters)]:
+        difference = f"This apply_async() uses {', '.join(ids)}, which Celery sets in a flow, but Dhara does not."
+        yield Finding("W142", difference, "To tell whether the task is part of a flow, read self.request in the task.")
+    assigned = {each.id for each in variables if isinstance(each.ctx, ast.Store)}
+    if (keys | read | assigned) & {"link", "link_error"}:
+        difference = "A link that this apply_async() adds runs a second time if a task of this class replaces another."
+        yield Finding("W142", difference, "Unless these tasks never call replace(), use on_success() or on_failure().")
 
 
-def _is_passed_on(module: Module, node: ast.Name) -> bool:
-    """Return whether this use of a variable only sends it, as in `apply_async(args)`, or gives it a default."""
-    user = next(each for each in module.ancestors(node) if not isinstance(each, ast.BoolOp | ast.keyword | ast.Starred))
-    if isinstance(user, ast.Assign):
-        return [ast.unparse(each) for each in user.targets] == [node.id]
-    return isinstance(user, ast.Call) and bool(_SENDER_RE.search(ast.unparse(user.func)))
+def _option_keys(module: Module, function: ast.FunctionDef) -> Iterator[str]:
+    """Yield the options that an override reads from its `**options`, sets there, or passes with a value of its own."""
+    options = function.args.kwarg and function.args.kwarg.arg
+    for node in ast.walk(function):
+        if isinstance(node, ast.Name) and node.id == options:
+            user = module.parent(node)
+            user = module.parent(user) if isinstance(user, ast.Attribute | ast.keyword) else user
+            yield from map(module.text, [*ast.iter_child_nodes(user), *getattr(user, "keys", ())])
+            yield from (key for key, value in keywords_of(user).items() if ast.unparse(value) != key)
+
+
+def _is_passed_on(module: Module, node: ast.AST) -> bool:
+    """Return whether this use of a value only sends it, gives it a default, or tests whether it is empty."""
+    user = module.parent(node)
+    match user:
+        case ast.BoolOp() | ast.IfExp() | ast.Call(ast.Name("list" | "tuple")) | ast.keyword() | ast.Starred():
+            return _is_passed_on(module, user)
+        case ast.Call():
+            return _sends(module, user) or any(each.arg is None for each in user.keywords)
+        case ast.Subscript():  # under `*args`, the second item holds the keyword arguments
+            varargs = getattr(module.parent(module.origin(node)), "vararg", None)
+            return varargs is module.origin(node) and module.value(user.slice) == 1
+        case ast.Tuple() if isinstance(module.parent(user), ast.Assign):
+            return isinstance(module.parent(user).targets[0], ast.Tuple)
+        case ast.Assign([ast.Name(name)]):
+            return any(getattr(each, "id", "") == name for each in ast.walk(user.value))
+    return isinstance(user, ast.If | ast.UnaryOp | ast.Compare)
 
 
 def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:
@@ -93,7 +113,9 @@ def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:
     for statement in body:
         sends: bool | None = None
         if branches := _branches(statement):
-            has_sent = isinstance(statement, ast.If) and _sends(module, statement.test)
+            has_sent = any(
+                _sends(module, each) for each in ast.iter_child_nodes(statement) if isinstance(each, ast.expr)
+            )
             results = {has_sent or _always_sends(module, branch) for branch in branches}
             sends = False if False in results else (results == {True} or None)
         elif isinstance(statement, ast.Raise) or (not isinstance(statement, Function) and _sends(module, statement)):
@@ -108,7 +130,7 @@ def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:
 def _branches(statement: ast.stmt) -> list[list[ast.stmt]]:
     if isinstance(statement, ast.Try):
         paths = [[*statement.body, *statement.orelse], *(handler.body for handler in statement.handlers)]
-        return [[*statement.finalbody, *path] for path in paths]  # `finally` runs however the path ends
+        return [[*path, *statement.finalbody] for path in paths]
     if isinstance(statement, ast.Match):
         last_case = statement.cases[-1]
         has_default = isinstance(last_case.pattern, ast.MatchAs) and not (last_case.pattern.pattern or last_case.guard)
