@@ -27,6 +27,8 @@ _OPTIONS = [
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
 #: Options without an effect that a project need not hear about, because they only save space or are obsolete.
 _HARMLESS_OPTIONS = {"abstract", "resultrepr_maxsize", "send_events", "store_errors_even_if_ignored"}
+#: The keys of a beat entry that are read, or that only describe it. W115 reports `tenant_schemas`.
+_ENTRY_KEYS = {"args", "description", "kwargs", "name", "options", "schedule", "task", "tenant_schemas"}
 _ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.IGNORED_OPTIONS, "expire_seconds"}
 _KEEP_SERIALIZER = " While this setting is present, `check --deploy --tag celery` lists the parameters to look at."
 
@@ -196,8 +198,9 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
         yield Warning(message, hint=hint, id="dhara.W106")
     for problem, hint in find_timing_differences(schedule, app) if name in running_entries() else ():
         yield Warning(f"{label} {problem}.", hint=hint, id="dhara.W120")
-    for key in sorted(entry.keys() & {"enabled", "expires", "one_off", "start_time"}):
-        hint = "Only django-celery-beat reads it. If the entry should not run, remove the entry."
+    for key in sorted(entry.keys() - _ENTRY_KEYS, key=str):
+        hint = "The entry runs at the times of its schedule, and at no others. If it should not run, remove it."
+        hint = _suggest_name(str(key), _ENTRY_KEYS) or hint
         yield Warning(f"{label} has the key {key!r}, which has no effect.", hint=hint, id="dhara.W102")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
         hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Remove the option."

@@ -100,7 +100,7 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
         failures, task = max(failed_task.attempts - 1 - lost, 0), _state.declared.tasks.get(request.task or "")
         request.retries += failures - _status.count_crashes(task, failed_task.errors[:-1], failures)
     call = signature(errback)
-    if _takes_exception(call):
+    if takes_exception(call):
         error, traceback = _build_failure(dead_task, header_failed=header_failed)
         call_while_handling(error, call, request, error, traceback)
     else:
@@ -142,7 +142,7 @@ def run_eager_callbacks(request: Context, value: Any) -> None:
 
 def run_eager_errbacks(request: Context, error: Exception) -> None:
     for errback in _to_signatures(request.errbacks):
-        if not _takes_exception(errback):
+        if not takes_exception(errback):
             errback.apply((request.id,))
             continue
         try:
@@ -151,7 +151,7 @@ def run_eager_errbacks(request: Context, error: Exception) -> None:
             log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)
 
 
-def _takes_exception(errback: Signature) -> bool:
+def takes_exception(errback: Signature) -> bool:
     """Return whether the errback should receive the exception rather than just the task id.
 
     As in Celery, this is the case if the errback is not a bound task and accepts more than one positional argument.

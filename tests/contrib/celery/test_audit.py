@@ -60,6 +60,17 @@ SOURCES = {
     if typing.TYPE_CHECKING:
         from celery import Celery
 """,
+    "errbacks that older versions cannot call": """
+    add.s().on_error(refund.s(order=1))  # W143
+    add.apply_async(link_error=[add.s(), refund.s(1)])  # W143
+    add.s().link_error(add.s() | add.s())  # W143
+    add.s().link_error(chain(add.si(), add.s()))
+    add.apply_async(link_error=[refund.s(), refund.si(1, 2), report.s(order=1), work.s(), other], link=refund.s(1))
+@shared_task
+def refund(task_id, order=None): ...
+@shared_task
+def report(request, exc, traceback, order): ...
+""",
     "task.retry": """
     self.retry(link_error=add.s())  # W143
 """,

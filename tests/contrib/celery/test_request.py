@@ -353,6 +353,15 @@ def test_a_task_can_keep_its_result_although_the_app_ignores_results(app, db):
     assert (plain.delay().ignored, own.delay().ignored) == (True, False)
 
 
+@pytest.mark.parametrize("key", ["enabled", "last_run_at", "one_off", "relative", "kwarg"])
+def test_a_check_names_each_key_of_an_entry_that_is_not_read(app, echo, key):
+    app.add_periodic_task(60, echo.s(1), name="plain")
+    app.conf.beat_schedule["own"] = {"task": echo.name, "schedule": 60, "args": [1], "description": "", key: True}
+    [warning] = [each for each in run_checks(tags=["celery"]) if "has the key" in each.msg]
+    assert f"'own' has the key {key!r}" in warning.msg
+    assert ("Did you mean" in warning.hint) == (key == "kwarg")
+
+
 def test_a_check_names_an_async_task_and_a_flow_in_beat(app, echo):
     @app.task(name="fetch", autoretry_for=[OSError])
     async def fetch(): ...

@@ -6,7 +6,7 @@ import ast
 from collections.abc import Iterator
 from typing import Any
 
-from django_dhara.contrib.celery import _loading, canvas
+from django_dhara.contrib.celery import _links, _loading, canvas
 from django_dhara.contrib.celery._audit.module import Finding, Module, argument_of, is_a, keywords_of, method_of
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.task import Task
@@ -32,18 +32,45 @@ def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return
         yield Finding("W143", difference, "Make sure that they are safe to run in that case.")
 
 
+def check_errback_arguments(module: Module, node: ast.Call) -> Iterator[Finding]:
+    given = argument_of(node, 0, "errback") if method_of(node) in _ADD_ERRBACK else keywords_of(node).get("link_error")
+    errbacks = getattr(module.origin(given), "elts", [given])
+    if any(_fails_as_errback(module, module.origin(each)) for each in errbacks):
+        difference = (
+            "This errback runs with the task's id. Celery 5.6 passes it three values, so it may never have run."
+        )
+        yield Finding("W143", difference, "Make sure that it is safe to run.")
+
+
+def _fails_as_errback(module: Module, node: Any) -> bool:
+    """Celery 5.6 counts the parameters of an errback without regard to the arguments that its signature has."""
+    if type(module.value(node)) is canvas.chain:
+        return method_of(next(_steps(module, node), None)) == "s"
+    task: Any = module.owner(node) if method_of(node) == "s" else None
+    if not (is_a(task, Task) and task.name):
+        return False
+    errback = task.s(*node.args, **keywords_of(node))
+    return _links.takes_exception(task.s()) and not _links.takes_exception(errback)
+
+
 def _outline(module: Module, node: Any) -> str:
-    """Return a letter for each step of a flow, up to `_MAX_PARTS`: "g" for a group, and "t" for anything else."""
-    letters, pending = "", [node]
+    """Return a letter for each step of a flow: "g" for a group, and "t" for anything else."""
+    kinds = (module.value(getattr(step, "func", None)) for step in _steps(module, node))
+    return "".join("g" if kind is canvas.group or kind is canvas.chord else "t" for kind in kinds)
+
+
+def _steps(module: Module, node: Any) -> Iterator[Any]:
+    """Yield the steps of a flow in their order, up to `_MAX_PARTS`. A chord stands for its header."""
+    pending = [node]
     for _ in range(_MAX_PARTS):
         if not pending:
             break
         node = module.origin(pending.pop())
         called = module.value(getattr(node, "func", None))
         parts = [part for part in _parts(module, node, called) if part]
-        letters += "g" if called is canvas.group or called is canvas.chord else "" if parts else "t"
+        if called is canvas.chord or not parts:
+            yield node
         pending += reversed(parts)
-    return letters
 
 
 def _parts(module: Module, node: Any, called: Any) -> list[Any]:
@@ -94,6 +121,7 @@ def check_reject(module: Module, node: ast.Raise) -> Iterator[Finding]:
 RULES = (
     (ast.Call, check_chord_countdown),
     (ast.Assign | ast.Expr | ast.Return, check_chord_errback),
+    (ast.Call, check_errback_arguments),
     (ast.Call, check_sent_options),
     (ast.Call, check_map_options),
     (ast.Raise, check_reject),
