@@ -66,28 +66,20 @@ class TaskAdmin(
         )
         data.forbidden = task_data.forbidden_models(request.user)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
-        may_send = data.step_count and full_task.state != State.COMPLETED and self.may_send(request)
-        correct = self.correct_url(request, full_task)
-        corrects_first = bool(correct) and full_task.state == State.DEAD and not full_task.is_resolved
         references = data.calls[task.pk].objects
         objects = load_objects(request, self.admin_site, references)
         context = {
             "title": str(data.calls[task.pk]),
-            "edit": self.edit_url(request, full_task),
-            "correct": correct,
-            "corrects_first": corrects_first,
             "handlers": show_handlers(task.database, handlers),
             "objects": [
                 (describe_path(full_task.function, each), objects[each]) for each in references if each in objects
             ],
             "original": task,
             "database": task.database,
-            "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],
-            "send": self.object_url(task.pk, "send") if may_send else "",
-            "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
             "awaits_message": data.wait and data.wait.record.kind == StepKind.MESSAGE,
             "flow": self.object_url(task.pk, "flow"),
             "history": self.object_url(task.pk, "history"),
+            **self._actions_context(request, data),
             **fields.page_context(data),
             **step_list.steps_context(
                 data, request.GET.get(step_list.PARAMETER, ""), may_see_logs=self.may_see_logs(request)
@@ -97,6 +89,21 @@ class TaskAdmin(
             **extra_context,
         }
         return self.render_page(request, self.change_form_template, context)
+
+    def _actions_context(self, request: HttpRequest, data: task_data.TaskData) -> dict[str, Any]:
+        """Return the buttons and links with which this user can change the task."""
+        task = data.task
+        may_send = data.step_count and task.state != State.COMPLETED and self.may_send(request)
+        correct = self.correct_url(request, task)
+        corrects_first = bool(correct) and task.state == State.DEAD and not task.is_resolved
+        return {
+            "edit": self.edit_url(request, task),
+            "correct": correct,
+            "corrects_first": corrects_first,
+            "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],
+            "send": self.object_url(task.pk, "send") if may_send else "",
+            "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
+        }
 
     def _buttons(self, request: HttpRequest, data: task_data.TaskData, *, corrects_first: bool) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
