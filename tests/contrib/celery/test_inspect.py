@@ -45,6 +45,13 @@ def test_query_task_finds_active_and_scheduled_tasks(inspect, add, workers):
     assert found["web-1"]["mine"][1].items() >= {"args": [1, 2], "acknowledged": True, "worker_pid": 11}.items()
 
 
+def test_a_scheduled_task_shows_its_priority_and_arguments_as_they_were_passed(app, inspect, echo, workers):
+    app.conf.broker_url = "redis://"
+    echo.apply_async([{"zebra": 1, "a": 2}], priority=4, countdown=99)
+    [entry] = inspect.scheduled()["mail-1"]
+    assert (entry["priority"], [*entry["request"]["args"][0]]) == (4, ["zebra", "a"])
+
+
 def test_a_running_step_is_listed_with_the_result_that_it_got(inspect, add, echo, workers):
     step = (echo.s(1) | add.s(2)).delay()
     run_one()

@@ -14,6 +14,7 @@ from django.core.checks import CheckMessage, Warning
 
 from django_dhara.contrib.celery import _libraries, _state, signals
 from django_dhara.contrib.celery._audit.module import method_of
+from django_dhara.contrib.celery._audit.overrides import STUCK_LOCK
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.tasks import sources
 
@@ -83,8 +84,8 @@ def _check_overrides(names: list[str]) -> Iterator[CheckMessage]:
             yield Warning(
                 f"{name} overrides apply_async() in {class_name}. Beat and most retries skip that method. A flow "
                 "calls it for all its tasks at the start.",
-                hint="If it holds calls back, for example until the end of a request, a flow fails or loses tasks. Use "
-                "another class for the tasks of flows and links. If it takes a lock, a rollback leaves that lock set.",
+                hint="If it holds calls back or takes a lock, use another class for the tasks of flows and links. "
+                f"A flow fails or loses a task whose call is held back. {STUCK_LOCK}",
                 id="dhara.W109",
             )
 

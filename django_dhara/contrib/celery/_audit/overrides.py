@@ -28,6 +28,10 @@ _SENDER_RE = re.compile(r"(apply_async|send_task|\._?(apply|delay)|(self|super\(
 _KEEPERS = ("add", "append", "appendleft", "extend", "insert", "partial", "put", "setdefault")
 #: The options that Celery passes to `apply_async()` for a task of a flow.
 _FLOW_IDS = ("chain", "chord", "group_id", "group_index", "parent_id", "root_id", "task_id")
+STUCK_LOCK = (
+    "A lock stays set after a rollback, or if an earlier task of the flow fails or is revoked, so other calls may be "
+    "dropped. Later tasks of two flows may also count as duplicates, because the previous results are not known yet."
+)
 
 
 def check_skipped_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
@@ -54,7 +58,7 @@ def check_override(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         yield Finding("W142", difference, "Use at most one on_commit() here, and only for the queue's database.")
     if not _always_sends(module, node.body):
         difference = "If this apply_async() holds a call back, a flow with that task fails or loses the task."
-        yield Finding("W142", difference, "In flows and links, use a class that always enqueues its call at once.")
+        yield Finding("W142", difference, f"In flows and links, use a class that always enqueues at once. {STUCK_LOCK}")
 
 
 def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:

@@ -203,7 +203,7 @@ def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
     # Use two separate queries, so that each can use its own index.
     scheduled = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]
     return [
-        {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _describe_task(row, worker, safe)}
+        {"eta": row.run_at.isoformat(), "priority": _get_priority(row), "request": _describe_task(row, worker, safe)}
         for row in scheduled
     ]
 
@@ -242,11 +242,15 @@ def _get_celery_id(row: Any) -> str:
     return str((row.metadata or {}).get("celery", {}).get("id", row.id))
 
 
+def _get_priority(row: Any) -> int:
+    task = _state.declared.tasks.get(row.function)
+    return int(row.priority) * (_options.priority_sign(task) if task else 1)
+
+
 def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str, Any]:
     args, kwargs = _redact_arguments(row) if safe else _decode_arguments(row)
     is_running = row.state == State.RUNNING and row.attempted_at is not None
-    task = _state.declared.tasks.get(row.function)
-    priority = row.priority * (_options.priority_sign(task) if task else 1)
+    priority = _get_priority(row)
     return {
         "id": _get_celery_id(row),
         "name": row.function,
@@ -263,7 +267,7 @@ def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str
 
 def _decode_arguments(row: Any) -> tuple[Any, Any]:
     args = _arguments.with_input(row.id, row.payload["args"], has_started=row.state == State.RUNNING)
-    return _arguments.decode(args, row.payload["kwargs"])
+    return _arguments.decode(args, row.payload["kwargs"], row.metadata)
 
 
 def _redact_arguments(row: Any) -> tuple[str, str]:
