@@ -64,6 +64,8 @@ SOURCES = {
     add.s().on_error(refund.s(order=1))  # W143
     add.apply_async(link_error=[add.s(), refund.s(1)])  # W143
     add.s().link_error(add.s() | add.s())  # W143
+    add.s().link_error(refund.s(1).set(queue="a"))  # W143
+    add.s().link_error(chain([add.s(), add.s()]))  # W143
     add.s().link_error(chain(add.si(), add.s()))
     add.apply_async(link_error=[refund.s(), refund.si(1, 2), report.s(order=1), work.s(), other], link=refund.s(1))
 @shared_task
@@ -1023,10 +1025,16 @@ def test_an_override_is_reported_if_it_may_hold_a_call_back(audit, tmp_path, bod
         ("args = ('acme', *args)", ["positional arguments"]),
         ("key = hash(args)", ["positional arguments"]),
         ("args = [1] + list(args)", ["positional arguments"]),
-        ("options.setdefault('link_error', add.s())", ["A link"]),
-        ("options.update(link=add.s())", ["A link"]),
-        ("options = {'link': add.s(), **options}", ["A link"]),
-        ("link_error = link_error or add.s()", ["A link"]),
+        ("options.setdefault('link_error', add.s())", ["adds a link"]),
+        ("options.update(link=add.s())", ["adds a link"]),
+        ("options = {'link': add.s(), **options}", ["adds a link"]),
+        ("link_error = link_error or add.s()", ["adds a link"]),
+        ("options |= {'link': add.s()}", ["adds a link"]),
+        ("link = reverse('index')", []),
+        ("key = make_key(*args, **kwargs)", ["positional arguments"]),
+        ("if 'vip' in args:\n    pass", ["positional arguments"]),
+        ("a, k = args, kwargs", ["positional arguments"]),
+        ("if task_id is None:\n    debounce()", ["`task_id`"]),
         ("if 'group_id' in options:\n    pass", ["`group_id`"]),
         ("Parcel.objects.create(task_id=1, extra={'root_id': 2})", []),
         ("if args is None:\n    args = ()\nargs = tuple(() if not args else args)", []),
@@ -1038,7 +1046,8 @@ def test_an_override_is_reported_if_it_may_hold_a_call_back(audit, tmp_path, bod
 )
 def test_an_override_is_reported_if_it_uses_what_differs_in_a_flow(audit, tmp_path, body, words):
     body += "\nreturn super().apply_async(args or (), kwargs, task_id=task_id, **options)"
-    audit(f"class Own(Task):\n    def apply_async(self, args, kwargs, task_id, **options):\n{indent(body, ' ' * 8)}")
+    head = "class Own(Task):\n    def apply_async(self, args, kwargs, task_id, link_error, **options):\n"
+    audit(head + indent(body, " " * 8))
     messages = [each.msg for each in check_file("audited", tmp_path / "audited.py") if each.id == "dhara.W142"]
     assert len(messages) == len(words) + 1  # each override is also skipped by beat
     assert all(any(word in each for each in messages) for word in words)

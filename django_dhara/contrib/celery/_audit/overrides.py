@@ -29,8 +29,8 @@ _KEEPERS = ("add", "append", "appendleft", "extend", "insert", "partial", "put",
 #: The options that Celery passes to `apply_async()` for a task of a flow.
 _FLOW_IDS = ("chain", "chord", "group_id", "group_index", "parent_id", "root_id", "task_id")
 STUCK_LOCK = (
-    "A lock stays set after a rollback, or if an earlier task of the flow fails or is revoked, so other calls may be "
-    "dropped. Later tasks of two flows may also count as duplicates, because the previous results are not known yet."
+    "If the class takes a lock, that lock stays set after a rollback, or if an earlier task of the flow fails or is "
+    "revoked, so other calls may be dropped. Later tasks of two flows may also count as duplicates."
 )
 
 
@@ -65,6 +65,7 @@ def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Fin
     if node.name != "apply_async" or Task not in layer_classes(module.value(module.parent(node))):
         return
     parameters = [each.arg for each in (*node.args.posonlyargs, *node.args.args, node.args.vararg) if each]
+    parameters += [each.arg for each in node.args.kwonlyargs]
     variables = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
     read = {each.id for each in variables if isinstance(each.ctx, ast.Load) and not _is_passed_on(module, each)}
     if read.intersection(parameters[1:2]):
@@ -77,10 +78,10 @@ def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Fin
     if ids := [f"`{name}`" for name in _FLOW_IDS if name in keys or (name in read and name in parameters)]:
         difference = f"This apply_async() uses {', '.join(ids)}, which Celery sets in a flow, but Dhara does not."
         yield Finding("W142", difference, "To tell whether the task is part of a flow, read self.request in the task.")
-    assigned = {each.id for each in variables if isinstance(each.ctx, ast.Store)}
-    if (keys | read | assigned) & {"link", "link_error"}:
-        difference = "A link that this apply_async() adds runs a second time if a task of this class replaces another."
-        yield Finding("W142", difference, "Unless these tasks never call replace(), use on_success() or on_failure().")
+    given = {each.id for each in variables if not isinstance(module.parent(each), ast.Call | ast.keyword)}
+    if {*keys, *given.intersection(parameters), *map(module.text, ast.walk(node))} & {"link", "link_error"}:
+        difference = "If this apply_async() adds a link, it runs a second time when such a task replaces another."
+        yield Finding("W142", difference, "If these tasks are passed to replace(), use on_success() or on_failure().")
 
 
 def _option_keys(module: Module, function: ast.FunctionDef) -> Iterator[str]:
@@ -95,21 +96,34 @@ def _option_keys(module: Module, function: ast.FunctionDef) -> Iterator[str]:
 
 
 def _is_passed_on(module: Module, node: ast.AST) -> bool:
-    """Return whether this use of a value only sends it, gives it a default, or tests whether it is empty."""
+    """Return whether this use of a value only sends it, or gives it a default."""
     user = module.parent(node)
     match user:
         case ast.BoolOp() | ast.IfExp() | ast.Call(ast.Name("list" | "tuple")) | ast.keyword() | ast.Starred():
             return _is_passed_on(module, user)
         case ast.Call():
-            return _sends(module, user) or any(each.arg is None for each in user.keywords)
+            return _sends(module, user)
+        case ast.Compare(ops=[ast.Is() | ast.IsNot()]) | ast.UnaryOp():
+            return _only_sets_default(module, user)
         case ast.Subscript():  # under `*args`, the second item holds the keyword arguments
             varargs = getattr(module.parent(module.origin(node)), "vararg", None)
             return varargs is module.origin(node) and module.value(user.slice) == 1
-        case ast.Tuple() if isinstance(module.parent(user), ast.Assign):
-            return isinstance(module.parent(user).targets[0], ast.Tuple)
-        case ast.Assign([ast.Name(name)]):
-            return any(getattr(each, "id", "") == name for each in ast.walk(user.value))
-    return isinstance(user, ast.If | ast.UnaryOp | ast.Compare)
+        case ast.Tuple() if isinstance(assignment := module.parent(user), ast.Assign):
+            return isinstance(assignment.targets[0], ast.Tuple) and _assigns_itself(assignment, node)
+    return isinstance(user, ast.Assign) and _assigns_itself(user, node)
+
+
+def _only_sets_default(module: Module, test: ast.expr) -> bool:
+    """Return whether a test such as `args is None` only decides what is assigned to that variable."""
+    user = module.parent(test)
+    if isinstance(user, ast.If):
+        return all(isinstance(each, ast.Assign) and _assigns_itself(each, test) for each in (*user.body, *user.orelse))
+    return isinstance(user, ast.IfExp) and _is_passed_on(module, user)
+
+
+def _assigns_itself(assignment: ast.Assign, value: ast.AST) -> bool:
+    targets = {each.id for each in ast.walk(assignment.targets[0]) if isinstance(each, ast.Name)}
+    return any(getattr(each, "id", "") in targets for each in ast.walk(value))
 
 
 def _always_sends(module: Module, body: list[ast.stmt]) -> bool | None:

@@ -36,21 +36,20 @@ def check_errback_arguments(module: Module, node: ast.Call) -> Iterator[Finding]
     given = argument_of(node, 0, "errback") if method_of(node) in _ADD_ERRBACK else keywords_of(node).get("link_error")
     errbacks = getattr(module.origin(given), "elts", [given])
     if any(_fails_as_errback(module, module.origin(each)) for each in errbacks):
-        difference = (
-            "This errback runs with the task's id. Celery 5.6 passes it three values, so it may never have run."
-        )
+        difference = "This errback gets the task's id. Celery may have passed it three values, so that it never ran."
         yield Finding("W143", difference, "Make sure that it is safe to run.")
 
 
 def _fails_as_errback(module: Module, node: Any) -> bool:
-    """Celery 5.6 counts the parameters of an errback without regard to the arguments that its signature has."""
+    """Celery 5.6 counts an errback's parameters without regard to its arguments. For a chain, so does 5.7."""
     if type(module.value(node)) is canvas.chain:
-        return method_of(next(_steps(module, node), None)) == "s"
-    task: Any = module.owner(node) if method_of(node) == "s" else None
+        return method_of(next(_steps(module, node), None)) != "si"
+    call: Any = next(_steps(module, node), None)  # without calls such as set()
+    task: Any = module.owner(call) if method_of(call) == "s" else None
     if not (is_a(task, Task) and task.name):
         return False
-    errback = task.s(*node.args, **keywords_of(node))
-    return _links.takes_exception(task.s()) and not _links.takes_exception(errback)
+    errback = canvas.Signature(task, call.args, keywords_of(call))
+    return _links.takes_exception(canvas.Signature(task)) and not _links.takes_exception(errback)
 
 
 def _outline(module: Module, node: Any) -> str:
@@ -77,7 +76,7 @@ def _parts(module: Module, node: Any, called: Any) -> list[Any]:
     if called is canvas.chord:
         return [argument_of(node, 1, "body")]
     if called is canvas.chain:
-        return [*node.args]
+        return [part for each in node.args for part in getattr(each, "elts", [each])]
     if isinstance(node, ast.BinOp) and is_a(module.value(node), canvas.chain):
         return [node.left, node.right]
     if is_a(called, canvas.Signature):
