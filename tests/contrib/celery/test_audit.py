@@ -166,8 +166,13 @@ class Reporting(Task):
         add.delay(task_id)  # W143
         add.delay(value)
         self.request.chain = None  # W143
+    def on_retry(self, exc, task_id, *rest):
+        self.update_state(task_id, state="WAITING")  # W143
     def apply_async(self, *args, **options):  # W142
         return super().apply_async(*args, **options)
+def flag(sender, task_id, **named):
+    sender.update_state(task_id, state="NEEDS_REVIEW")  # W143
+signals.task_failure.connect(flag)
 @signals.task_success.connect
 def announce(sender, **named):
     add.delay(sender.request.id)  # W143

@@ -19,7 +19,7 @@ from django.utils import timezone, translation
 
 from django_dhara.compat import signature
 from django_dhara.contrib.celery import _arguments, _lookup, _sending, canvas, states
-from django_dhara.contrib.celery._audit.hooks import FINAL_HOOKS
+from django_dhara.contrib.celery._audit.hooks import is_after_run
 from django_dhara.contrib.celery._audit.module import (
     SENDERS,
     Finding,
@@ -109,15 +109,16 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
-    if method_of(node) == "update_state" and is_a(module.owner(node), Task):
+    if method_of(node) == "update_state" and (is_a(module.owner(node), Task) or is_after_run(module, node)):
         task_id = module.origin(argument_of(node, 0, "task_id"))
         is_other = isinstance(task_id, ast.AST) and not ast.unparse(task_id).endswith(("request.id", "None"))
-        is_of_hook = isinstance(task_id, ast.arg) and task_id.arg == "task_id" and module.class_around(node)
+        is_hook = module.class_around(node) or is_after_run(module, node)
+        is_of_hook = is_hook and isinstance(task_id, ast.arg) and task_id.arg == "task_id"
         if (is_other and not is_of_hook) or module.text(argument_of(node, 1, "state")) in states.READY_STATES:
             remedy = "To end the task, return a value or raise an exception. Store permanent state in a model."
             yield Finding("W141", "update_state() refuses a final state, and the id of another task.", remedy)
-        elif any(getattr(each, "name", "") in FINAL_HOOKS for each in module.ancestors(node)):
-            difference = "A state that is reported in this hook is replaced by SUCCESS or FAILURE."
+        elif is_after_run(module, node):
+            difference = "A state that is reported at this point is replaced by SUCCESS, FAILURE or RETRY."
             yield Finding("W143", difference, "Poll for those states, or store the state in a model.")
 
 

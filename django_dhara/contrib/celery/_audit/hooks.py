@@ -22,7 +22,7 @@ from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.task import Context
 from django_dhara.contrib.celery.result import AsyncResult
 
-FINAL_HOOKS = ("after_return", "on_failure", "on_success")
+_FINAL_HOOKS = ("after_return", "on_failure", "on_retry", "on_success")
 _FINAL_SIGNALS = (signals.task_failure, signals.task_postrun, signals.task_retry, signals.task_success)
 #: A change to one of these attributes of the request reaches its retry.
 _RETRIED_ATTRIBUTES = ("args", "headers", "kwargs", "retries")
@@ -35,7 +35,7 @@ def check_early_result(module: Module, node: ast.Call) -> Iterator[Finding]:
     if not ((is_lookup or method_of(node) in SENDERS) and is_a(module.value(node), AsyncResult)):
         return
     has_id = is_lookup or any(_TASK_ID_RE.search(ast.unparse(each)) for each in module.with_origins([node]))
-    if has_id and _is_after_run(module, node):
+    if has_id and is_after_run(module, node):
         difference = "This runs before the outcome is stored, so the task's own id still finds a STARTED task."
         yield Finding("W143", difference, "Use the outcome that this function receives, or use link and link_error.")
 
@@ -50,7 +50,7 @@ def check_request_change(module: Module, node: ast.Attribute) -> Iterator[Findin
     if node.attr not in (*_RETRIED_ATTRIBUTES, *_metadata.FOLLOWERS):
         difference = f"A change to `request.{node.attr}` may not reach the retry, the result or the flow."
         yield Finding("W143", difference, "Pass options to retry(). To stop a chord, raise Ignore.")
-    elif node.attr in _metadata.FOLLOWERS and _is_after_run(module, node):
+    elif node.attr in _metadata.FOLLOWERS and is_after_run(module, node):
         difference = "This cancels those tasks, so they are REVOKED. In Celery, a change at this point comes too late."
         yield Finding("W143", difference, "Remove the line. A failure stops a chain anyway.")
 
@@ -61,7 +61,7 @@ def check_row_name(module: Module, node: ast.Attribute | ast.Constant) -> Iterat
         yield Finding("W143", difference, "For an entry of beat_schedule, add it to the option `headers`.")
 
 
-def _is_after_run(module: Module, node: ast.AST) -> bool:
+def is_after_run(module: Module, node: ast.AST) -> bool:
     return any(_follows_run(module, each) for each in module.ancestors(node) if isinstance(each, Function))
 
 
@@ -69,9 +69,7 @@ def _follows_run(module: Module, function: Function) -> bool:
     """Return whether this is a hook or a receiver that is called at the end of a run."""
     uses = module.connections.get(function, ())
     values = [module.value(each) for use in (*function.decorator_list, *uses) for each in ast.walk(use)]
-    return function.name in (*FINAL_HOOKS, "on_retry") or any(
-        value is each for value in values for each in _FINAL_SIGNALS
-    )
+    return function.name in _FINAL_HOOKS or any(value is each for value in values for each in _FINAL_SIGNALS)
 
 
 def check_header(module: Module, node: ast.Subscript) -> Iterator[Finding]:

@@ -43,6 +43,10 @@ _RULES: tuple[Any, ...] = (
 )
 #: The supported options that django-celery-beat leaves out when it copies an entry to its table.
 _IGNORED_IN_ROWS = ("countdown", "expires", "soft_time_limit", "time_limit")
+_SIZE_LIMITS = {
+    "MAX_PAYLOAD_BYTES": "arguments are refused",
+    "MAX_RESULT_BYTES": "results are lost, and update_state() fails with a larger `meta`",
+}
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
     "A rollback also undoes revoke() and forget(). For a waiting task, task_revoked is sent in the caller's process.",
@@ -115,7 +119,7 @@ def _import_views() -> None:
 def check_settings() -> Iterator[CheckMessage]:
     """Report the settings that need a decision before the switch."""
     backend = _lookup.get_backend()
-    for name, consequence in ("MAX_PAYLOAD_BYTES", "arguments are refused"), ("MAX_RESULT_BYTES", "results are lost"):
+    for name, consequence in _SIZE_LIMITS.items():
         if not _is_chosen(backend, name) and (limit := getattr(backend.settings, name.lower())) <= 1_000_000:
             message = f"Celery has no equivalent of {name}. Above {limit:,} bytes of JSON, {consequence}."
             hint = f"Set OPTIONS[{name!r}] in TASKS. If tasks pass files, mail or long lists, set it to 50_000_000."
