@@ -74,7 +74,9 @@ def check_allowed(task: Task, error: BaseException | None, max_retries: int | No
     """Raise the same exception as Celery's `Task.retry` if the task cannot be retried."""
     request = task.request
     if request.called_directly:
-        raise error or Retry(f"{task.name} was called directly, so it cannot be retried.")
+        retry = Retry(f"{task.name} was called directly, so it cannot be retried.")
+        retry.is_from_direct_call = True
+        raise error or retry
     if max_retries is None:
         max_retries = task.max_retries
     else:

@@ -42,7 +42,7 @@ from django_dhara.contrib.celery._request import Context, ExceptionInfo, Followe
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.canvas._flows import was_dropped
-from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
+from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry, TaskError
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload, typed
@@ -438,6 +438,8 @@ def _call_function(task: Task, request: Context) -> Any:
         return task(*request.args, **request.kwargs)
     except Retry as error:
         if request.dhara and not request.next_tries and not error.sig:
+            if error.is_from_direct_call:
+                raise TaskError(f"{error} Use delay(), or pass `exc` to retry().") from error
             timing: Any = {"eta" if isinstance(error.when, datetime) else "countdown": error.when}
             raise task.retry(exc=error.exc, throw=False, **timing) from error
         raise

@@ -65,6 +65,8 @@ class Retry(TaskPredicate):
 
     #: When `Task.retry` was called, by the monotonic clock. The delay counts from then.
     requested_at: float | None = None
+    #: True if it comes from a task that was called as a function. It must not repeat the task that made the call.
+    is_from_direct_call = False
 
     def __init__(
         self,

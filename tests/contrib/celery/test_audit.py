@@ -68,6 +68,11 @@ SOURCES = {
     add.s().link_error(chain([add.s(), add.s()]))  # W143
     add.s().link_error(chain(add.si(), add.s()))
     add.apply_async(link_error=[refund.s(), refund.si(1, 2), report.s(order=1), work.s(), other], link=refund.s(1))
+    add.s().on_error(refund.si(1, 2).set(expires=other))  # W143
+    add.s().on_error(release.si(1, 2))  # W143
+    add.s().on_error(add.si(1).set(countdown=5)), add.s().on_error(release.s())
+@shared_task(rate_limit="1/h")
+def release(order, amount): ...
 @shared_task
 def refund(task_id, order=None): ...
 @shared_task

@@ -455,6 +455,14 @@ def test_a_retry_that_is_raised_directly_obeys_the_limit_and_the_delay(app, db):
     assert (type(limited.result), delayed.state) == (hook.MaxRetriesExceededError, "RETRY")
 
 
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": [Exception]}])
+def test_a_retry_in_a_task_that_is_called_as_a_function_does_not_repeat_its_caller(app, db, options):
+    push = app.task(bind=True, name="push")(lambda self: self.retry(countdown=0))
+    result = app.task(name="checkout", default_retry_delay=0, **options)(lambda: push()).delay()
+    assert (len(run_all(include_scheduled=True)), result.state) == (1, "FAILURE")
+    assert "push was called directly" in str(result.result)
+
+
 def test_a_retry_that_is_raised_before_the_start_obeys_the_limit(app, db):
     class Waiting(Task):
         def before_start(self, *arguments):

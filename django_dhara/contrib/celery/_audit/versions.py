@@ -6,13 +6,14 @@ import ast
 from collections.abc import Iterator
 from typing import Any
 
-from django_dhara.contrib.celery import _links, _loading, canvas
+from django_dhara.contrib.celery import _links, _loading, _options, canvas
 from django_dhara.contrib.celery._audit.module import Finding, Module, argument_of, is_a, keywords_of, method_of
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.exceptions import Reject
 
 _ADD_ERRBACK = ("link_error", "on_error")
+_ERRBACK_OPTIONS = ("autoretry_for", "expires", "queue", "rate_limit", "soft_time_limit", "time_limit")
 _MAX_PARTS = 100
 
 
@@ -34,10 +35,24 @@ def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return
 
 def check_errback_arguments(module: Module, node: ast.Call) -> Iterator[Finding]:
     given = argument_of(node, 0, "errback") if method_of(node) in _ADD_ERRBACK else keywords_of(node).get("link_error")
-    errbacks = getattr(module.origin(given), "elts", [given])
-    if any(_fails_as_errback(module, module.origin(each)) for each in errbacks):
+    errbacks = [module.origin(each) for each in getattr(module.origin(given), "elts", [given]) if each]
+    if any(_has_ignored_options(module, each) for each in errbacks):
+        difference = "This errback runs as a task, so its options apply. Celery calls it as a function, without them."
+        yield Finding("W143", difference, "Make sure that its queue is served, and that no limit or expiry stops it.")
+    if any(_fails_as_errback(module, each) for each in errbacks):
         difference = "This errback gets the task's id. Celery may have passed it three values, so that it never ran."
         yield Finding("W143", difference, "Make sure that it is safe to run.")
+
+
+def _has_ignored_options(module: Module, node: Any) -> bool:
+    """Return whether this is an immutable errback with options, which Celery would not send because of its arity."""
+    call: Any = next(_steps(module, node), None)
+    task: Any = module.owner(call) if method_of(call) in ("s", "si") else None
+    is_immutable = method_of(call) == "si" or any("immutable" in keywords_of(each) for each in ast.walk(node))
+    if not (is_immutable and is_a(task, Task) and task.name and _links.takes_exception(canvas.Signature(task))):
+        return False
+    is_routed = _options.find_route(task, None)
+    return bool(call is not node or is_routed or any(getattr(task, name) for name in _ERRBACK_OPTIONS))
 
 
 def _fails_as_errback(module: Module, node: Any) -> bool:
