@@ -439,7 +439,7 @@ def _call_function(task: Task, request: Context) -> Any:
     except Retry as error:
         if request.dhara and not request.next_tries and not error.sig:
             if error.is_from_direct_call:
-                raise TaskError(f"{error} Use delay(), or pass `exc` to retry().") from error
+                raise TaskError(f"{error} Call it with delay() instead.") from error
             timing: Any = {"eta" if isinstance(error.when, datetime) else "countdown": error.when}
             raise task.retry(exc=error.exc, throw=False, **timing) from error
         raise

@@ -70,6 +70,9 @@ SOURCES = {
     add.apply_async(link_error=[refund.s(), refund.si(1, 2), report.s(order=1), work.s(), other], link=refund.s(1))
     add.s().on_error(refund.si(1, 2).set(expires=other))  # W143
     add.s().on_error(release.si(1, 2))  # W143
+    add.s().on_error(refund.si(1, 2) | add.si()), add.s().on_error(refund.s(1).set(immutable=True))
+    add.s().on_error(chain(add.si(each) for each in other)), add.s().on_error(refund.si(1, 2).clone())
+    add.apply_async(link_error=[Parcel]), other.on_error(Parcel)
     add.s().on_error(add.si(1).set(countdown=5)), add.s().on_error(release.s())
 @shared_task(rate_limit="1/h")
 def release(order, amount): ...
@@ -177,6 +180,7 @@ class Reporting(Task):
         return super().apply_async(*args, **options)
 def flag(sender, task_id, **named):
     sender.update_state(task_id, state="NEEDS_REVIEW")  # W143
+    named["job"].update_state("failed")
 signals.task_failure.connect(flag)
 @signals.task_success.connect
 def announce(sender, **named):

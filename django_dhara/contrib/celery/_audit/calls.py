@@ -109,7 +109,7 @@ def check_control(module: Module, node: ast.Call) -> Iterator[Finding]:
 
 
 def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
-    if method_of(node) == "update_state" and (is_a(module.owner(node), Task) or is_after_run(module, node)):
+    if method_of(node) == "update_state" and (is_a(module.owner(node), Task) or _is_on_signal_sender(module, node)):
         task_id = module.origin(argument_of(node, 0, "task_id"))
         is_other = isinstance(task_id, ast.AST) and not ast.unparse(task_id).endswith(("request.id", "None"))
         is_hook = module.class_around(node) or is_after_run(module, node)
@@ -120,6 +120,11 @@ def check_update_state(module: Module, node: ast.Call) -> Iterator[Finding]:
         elif is_after_run(module, node):
             difference = "A state that is reported at this point is replaced by SUCCESS, FAILURE or RETRY."
             yield Finding("W143", difference, "Poll for those states, or store the state in a model.")
+
+
+def _is_on_signal_sender(module: Module, node: ast.Call) -> bool:
+    owner = module.origin(getattr(node.func, "value", None))
+    return isinstance(owner, ast.arg) and owner.arg in ("sender", "task") and is_after_run(module, node)
 
 
 def _later_steps(module: Module, node: ast.Call | ast.BinOp) -> list[Any]:

@@ -79,8 +79,9 @@ def check_override_inputs(module: Module, node: ast.FunctionDef) -> Iterator[Fin
         difference = f"This apply_async() uses {', '.join(ids)}, which Celery sets in a flow, but Dhara does not."
         yield Finding("W142", difference, "To tell whether the task is part of a flow, read self.request in the task.")
     given = {each.id for each in variables if not isinstance(module.parent(each), ast.Call | ast.keyword)}
-    if {*keys, *given.intersection(parameters), *map(module.text, ast.walk(node))} & {"link", "link_error"}:
-        difference = "If this apply_async() adds a link, it runs a second time when such a task replaces another."
+    given = {name for name in given if name in parameters or name == "link_error"}  # a local `link` may be a URL
+    if {*keys, *given, *map(module.text, ast.walk(node))} & {"link", "link_error"}:
+        difference = "If this apply_async() adds a link, the link runs twice when its task replaces another."
         yield Finding("W142", difference, "If these tasks are passed to replace(), use on_success() or on_failure().")
 
 

@@ -33,38 +33,36 @@ def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return
         yield Finding("W143", difference, "Make sure that they are safe to run in that case.")
 
 
-def check_errback_arguments(module: Module, node: ast.Call) -> Iterator[Finding]:
+def check_errback_call(module: Module, node: ast.Call) -> Iterator[Finding]:
+    """Celery calls an unbound errback with several parameters as a function. Dhara may send it as a task instead."""
     given = argument_of(node, 0, "errback") if method_of(node) in _ADD_ERRBACK else keywords_of(node).get("link_error")
-    errbacks = [module.origin(each) for each in getattr(module.origin(given), "elts", [given]) if each]
-    if any(_has_ignored_options(module, each) for each in errbacks):
-        difference = "This errback runs as a task, so its options apply. Celery calls it as a function, without them."
-        yield Finding("W143", difference, "Make sure that its queue is served, and that no limit or expiry stops it.")
-    if any(_fails_as_errback(module, each) for each in errbacks):
-        difference = "This errback gets the task's id. Celery may have passed it three values, so that it never ran."
-        yield Finding("W143", difference, "Make sure that it is safe to run.")
+    for errback in getattr(module.origin(given), "elts", [given]):
+        call: Any = next(_steps(module, errback), None)  # the first signature, without calls such as set()
+        task: Any = module.owner(call) if method_of(call) in ("s", "si") else None
+        if not (is_a(task, Task) and task.name):
+            continue
+        changes = {key: value for each in module.with_origins([errback]) for key, value in _set_by(each).items()}
+        is_immutable = method_of(call) == "si" or module.value(changes.pop("immutable", None))
+        is_chain = type(module.value(errback)) is canvas.chain
+        is_called = not is_chain and _links.takes_exception(canvas.Signature(task))
+        if is_immutable and is_called and (changes or _has_options(task)):
+            difference = "This errback runs as a task, so its options apply. Celery ignores them."
+            yield Finding("W143", difference, "Make sure that its queue, limits and expiry let it run.")
+        own_call = canvas.Signature(task, call.args, keywords_of(call))
+        if not is_immutable and (is_chain or (is_called and not _links.takes_exception(own_call))):
+            difference = "This errback gets the task's id. Celery may pass it three arguments, in which case it fails."
+            yield Finding("W143", difference, "Make sure that it is safe to run.")
 
 
-def _has_ignored_options(module: Module, node: Any) -> bool:
-    """Return whether this is an immutable errback with options, which Celery would not send because of its arity."""
-    call: Any = next(_steps(module, node), None)
-    task: Any = module.owner(call) if method_of(call) in ("s", "si") else None
-    is_immutable = method_of(call) == "si" or any("immutable" in keywords_of(each) for each in ast.walk(node))
-    if not (is_immutable and is_a(task, Task) and task.name and _links.takes_exception(canvas.Signature(task))):
-        return False
-    is_routed = _options.find_route(task, None)
-    return bool(call is not node or is_routed or any(getattr(task, name) for name in _ERRBACK_OPTIONS))
+def _set_by(node: ast.AST) -> dict[str, ast.expr]:
+    """Return the options that a call such as `set()` or `link()` adds to a signature."""
+    if isinstance(node, ast.Call) and method_of(node) in ("link", *_ADD_ERRBACK):
+        return {"link": node}
+    return keywords_of(node) if method_of(node) == "set" else {}
 
 
-def _fails_as_errback(module: Module, node: Any) -> bool:
-    """Celery 5.6 counts an errback's parameters without regard to its arguments. For a chain, so does 5.7."""
-    if type(module.value(node)) is canvas.chain:
-        return method_of(next(_steps(module, node), None)) != "si"
-    call: Any = next(_steps(module, node), None)  # without calls such as set()
-    task: Any = module.owner(call) if method_of(call) == "s" else None
-    if not (is_a(task, Task) and task.name):
-        return False
-    errback = canvas.Signature(task, call.args, keywords_of(call))
-    return _links.takes_exception(canvas.Signature(task)) and not _links.takes_exception(errback)
+def _has_options(task: Task) -> bool:
+    return bool(_options.find_route(task, None) or any(getattr(task, name) for name in _ERRBACK_OPTIONS))
 
 
 def _outline(module: Module, node: Any) -> str:
@@ -135,7 +133,7 @@ def check_reject(module: Module, node: ast.Raise) -> Iterator[Finding]:
 RULES = (
     (ast.Call, check_chord_countdown),
     (ast.Assign | ast.Expr | ast.Return, check_chord_errback),
-    (ast.Call, check_errback_arguments),
+    (ast.Call, check_errback_call),
     (ast.Call, check_sent_options),
     (ast.Call, check_map_options),
     (ast.Raise, check_reject),
