@@ -29,7 +29,6 @@ _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Reque
 _HARMLESS_OPTIONS = {"abstract", "resultrepr_maxsize", "send_events", "store_errors_even_if_ignored"}
 #: The keys of a beat entry that are read, or that only describe it. W115 reports `tenant_schemas`.
 _ENTRY_KEYS = {"args", "description", "kwargs", "name", "options", "schedule", "task", "tenant_schemas"}
-_ROUTE_KEYS = ("headers", "priority", "queue")
 _ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.IGNORED_OPTIONS, "expire_seconds"}
 _KEEP_SERIALIZER = " While this setting is present, `check --deploy --tag celery` lists the parameters to look at."
 
@@ -201,7 +200,8 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
         yield Warning(f"{label} {problem}.", hint=hint, id="dhara.W120")
     for key in sorted(entry.keys() - _ENTRY_KEYS, key=str):
         hint = "Only the schedule decides when the task runs. If it should not run, remove the whole entry."
-        hint = "Move it into 'options'." if key in _ROUTE_KEYS else _suggest_name(str(key), _ENTRY_KEYS) or hint
+        is_option = key in _sending.ROUTE_OPTIONS
+        hint = "Move it into 'options'." if is_option else _suggest_name(str(key), _ENTRY_KEYS) or hint
         yield Warning(f"{label} has the key {key!r}, which has no effect.", hint=hint, id="dhara.W102")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
         hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Remove the option."

@@ -252,7 +252,7 @@ def _retry(task: Task, request: Context, retries: list[Retry], arguments: tuple[
     position = replace(_successor_position(request), retry_of=_status.describe_retry(cause, is_private=is_erased))
     with _lookup.get_backend().atomic():
         for retry, (call, seconds) in zip(retries, calls, strict=True):
-            own_options = _options.without_keys(call.options, "link", "link_error")
+            own_options = _options.without_keys(call.options, *_sending.LINK_OPTIONS.values())
             own_options |= {"retries": request.retries + 1, "countdown": seconds}
             own_options["queue"] = own_options.get("queue") or options["queue"]
             send = partial(_send_retry, task, call, _options.given_options(options | own_options), position)

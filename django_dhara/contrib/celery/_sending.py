@@ -55,6 +55,7 @@ _REQUEST_OPTIONS = (
 )
 #: The option that fills each of the request's lists of links.
 LINK_OPTIONS = {"callbacks": "link", "errbacks": "link_error"}
+ROUTE_OPTIONS = {"headers", "priority", "queue"}
 ROUTE_HINT = "A route can set queue, priority and headers."
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
 KNOWN_OPTIONS = {
@@ -302,7 +303,7 @@ def prepare_eager_arguments(
 
 
 def describe_unused_route_options(task: Task, route: Mapping[str, Any]) -> list[str]:
-    names = route.keys() - IGNORED_OPTIONS - {"queue", "priority", "headers", "exchange", "routing_key"}
+    names = route.keys() - IGNORED_OPTIONS - ROUTE_OPTIONS - {"exchange", "routing_key"}
     return [f"The option {name!r} in the route of {task.name} has no effect." for name in sorted(names)]
 
 

@@ -36,8 +36,8 @@ def check_chord_errback(module: Module, node: ast.Assign | ast.Expr | ast.Return
 def check_errback_call(module: Module, node: ast.Call) -> Iterator[Finding]:
     """Celery calls an unbound errback with several parameters as a function. Dhara may send it as a task instead."""
     given = argument_of(node, 0, "errback") if method_of(node) in _ADD_ERRBACK else keywords_of(node).get("link_error")
-    for errback in getattr(module.origin(given), "elts", [given]):
-        call: Any = next(_steps(module, errback), None)  # the first signature, without calls such as set()
+    for errback in getattr(module.origin(given), "elts", [given]) if given else ():
+        call: Any = next(_flat_steps(module, errback), None)  # the first signature, without calls such as set()
         task: Any = module.owner(call) if method_of(call) in ("s", "si") else None
         if not (is_a(task, Task) and task.name):
             continue
@@ -67,11 +67,11 @@ def _has_options(task: Task) -> bool:
 
 def _outline(module: Module, node: Any) -> str:
     """Return a letter for each step of a flow: "g" for a group, and "t" for anything else."""
-    kinds = (module.value(getattr(step, "func", None)) for step in _steps(module, node))
+    kinds = (module.value(getattr(step, "func", None)) for step in _flat_steps(module, node))
     return "".join("g" if kind is canvas.group or kind is canvas.chord else "t" for kind in kinds)
 
 
-def _steps(module: Module, node: Any) -> Iterator[Any]:
+def _flat_steps(module: Module, node: Any) -> Iterator[Any]:
     """Yield the steps of a flow in their order, up to `_MAX_PARTS`. A chord stands for its header."""
     pending = [node]
     for _ in range(_MAX_PARTS):
