@@ -53,6 +53,10 @@ def lock_tasks(database: str, ids: Iterable[UUID], strength: Strength) -> Iterat
 def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
     """Lock additional tasks without waiting. The transaction already holds row locks, so waiting could deadlock.
 
+    Call this directly inside `lock_tasks()`, before any nested atomic block has locked or changed a row. A session that
+    waits for a row of a nested block that has ended keeps waiting, even after a rollback to an earlier savepoint. The
+    next attempt would then queue behind that session, which is a deadlock.
+
     Raises:
         RowsLocked: another transaction has locked one of the rows.
     """

@@ -5,7 +5,7 @@ Both functions are shortcuts for `using(after=...)`, which can build any graph.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import accumulate, pairwise
@@ -183,23 +183,31 @@ class Flow:
     @blocking()
     def cancel(self) -> int:
         """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns the count."""
-        if transaction.get_autocommit(using=self._database):
-            return self._cancel(keeps_locks=False)
-        while True:
-            with suppress(RowsLocked), transaction.atomic(using=self._database):
-                return self._cancel(keeps_locks=True)
+        if not transaction.get_autocommit(using=self._database):
+            return self._cancel_in_transaction()
+        # Repeat the process, because a running task may add subtasks in the meantime.
+        return sum(len(_change_each("cancel", ids, database=self._database)) for ids in self._find_unfinished())
 
-    def _cancel(self, *, keeps_locks: bool) -> int:
+    def _cancel_in_transaction(self) -> int:
+        """Lock the whole flow before changing any task, because starting again after a change could deadlock."""
+        while True:
+            found = self._find_unfinished()
+            ids = next(found, [])
+            with suppress(RowsLocked), lock_tasks(self._database, ids, "NO KEY UPDATE"):
+                for new_ids in found:
+                    lock_more(self._database, new_ids, "NO KEY UPDATE")
+                    ids += new_ids
+                return len(_change_each("cancel", ids, database=self._database))
+
+    def _find_unfinished(self) -> Iterator[list[UUID]]:
+        """Yield the ids of the unfinished tasks, and then of any that have joined since, until there are no more.
+
+        Waiting tasks come first. Otherwise, canceling an upstream task could trigger a task that waits for it to end.
+        """
         seen_ids: set[UUID] = set()
-        count = 0
-        # Cancel the waiting tasks first. Otherwise, canceling an upstream task could trigger a task that is waiting for
-        # it to end. Repeat the process, because a running task may add subtasks in the meantime.
         while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen_ids]:
-            if seen_ids and keeps_locks:
-                lock_more(self._database, ids, "NO KEY UPDATE")
             seen_ids.update(ids)
-            count += len(_change_each("cancel", ids, database=self._database))
-        return count
+            yield ids
 
     @blocking()
     def revive(self) -> int:

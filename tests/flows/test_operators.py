@@ -65,6 +65,30 @@ def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions
     assert canceled.result() == 2
 
 
+@pytest.mark.fast
+def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessions, callers, monkeypatch):
+    (other, watcher), (operator, waiter) = sessions(2), callers(2)
+    first, late = enqueue_many([echo.bind()] * 2)
+    states, reads, waits = Flow._states, [], []
+
+    def grow_before_the_second_read(flow):
+        reads.append(flow)
+        if len(reads) == 2:
+            waits.append(waiter.start(lambda: here(_LOCK, {"id": first.id})))
+            assert not wait(waits[0], waiter, watcher)
+            link = "INSERT INTO dhara_link (owner_id, upstream_id, kind) VALUES (%s, %s, 'PART')"
+            watcher.connection.execute(link, [first.id, late.id])
+        elif len(reads) == 3:
+            waits[0].result(timeout=10)
+            other.end()
+        return states(flow)
+
+    monkeypatch.setattr(Flow, "_states", grow_before_the_second_read)
+    other.begin()
+    other.execute(_LOCK, {"id": late.id})
+    assert operator.start(transaction.atomic(first.flow.cancel)).result() == 2
+
+
 def enqueue(draw, ids):
     when = draw.choice(["succeeded", "ended", "dead"])
     with transaction.atomic():
