@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextvars
 import json
 import multiprocessing
 import os
 import select
 import signal
+import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -73,12 +75,12 @@ class Loop:
 def worker(slots: int) -> None:
     """Drain until SIGTERM."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    pipes = [_start_child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
+    children = [_Child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
     with connect() as connection:
-        loop = Loop(connection, uuid4(), _CHILDREN_BATCH if pipes else _BATCH)
-        if pipes:
+        loop = Loop(connection, uuid4(), _CHILDREN_BATCH if children else _BATCH)
+        if children:
             connection.execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")  # as in a worker
-            _supervise(loop, pipes)
+            _supervise(loop, children)
         while True:
             claims = loop.claim()
             loop.settle(claims)
@@ -86,33 +88,51 @@ def worker(slots: int) -> None:
                 time.sleep(0.01)
 
 
-def _supervise(loop: Loop, pipes: list[Any]) -> None:
+def _supervise(loop: Loop, children: list[_Child]) -> None:
     """Give each child a batch, and settle it when the child has run all of it. The next batch is already waiting."""
-    given = {pipe: [_give_batch(loop, pipe), _give_batch(loop, pipe)] for pipe in pipes}
     while True:
-        for pipe in select.select(pipes, [], [])[0]:
-            pipe.recv()
-            loop.settle(given[pipe].pop(0))
-            given[pipe].append(_give_batch(loop, pipe))
+        for child in children:
+            while len(child.batches) < 2:
+                child.give(loop.claim())
+        for child in select.select(children, [], [])[0]:
+            loop.settle(child.collect())
 
 
-def _give_batch(loop: Loop, pipe: Any) -> list[Claim]:
-    claims = loop.claim()
-    pipe.send([claim.payload for claim in claims])
-    return claims
+class _Child:
+    """A child process with the least that a worker's promises need.
+
+    It is a fresh interpreter. It takes a token before each task, so that the rest of its batch could be taken back, and
+    sends each outcome at once, so that a crash would not lose it. The parent reads the outcomes after the batch.
+    """
+
+    def __init__(self) -> None:
+        (self._pipe, pipe), (self._outcomes, outcomes) = multiprocessing.Pipe(), socket.socketpair()
+        multiprocessing.get_context("spawn").Process(target=_serve, args=[pipe, outcomes], daemon=True).start()
+        self.batches: list[list[Claim]] = []
+
+    def fileno(self) -> int:
+        return self._pipe.fileno()
+
+    def give(self, claims: list[Claim]) -> None:
+        self.batches.append(claims)
+        self._outcomes.sendall(bytes(len(claims)))
+        self._pipe.send([claim.payload for claim in claims])
+
+    def collect(self) -> list[Claim]:
+        self._pipe.recv()
+        claims = self.batches.pop(0)
+        self._outcomes.recv(len(claims), socket.MSG_WAITALL)
+        return claims
 
 
-def _start_child() -> Any:
-    ours, theirs = multiprocessing.Pipe()
-    multiprocessing.get_context("fork").Process(target=_serve, args=[theirs], daemon=True).start()
-    return ours
-
-
-def _serve(pipe: Any) -> None:
+def _serve(pipe: Any, outcomes: socket.socket) -> None:
     from benchmarks.ours import real
 
     while True:
-        real.change_each(json.loads(payload)["args"][0] for payload in pipe.recv())
+        for payload in pipe.recv():
+            outcomes.recv(1)
+            contextvars.copy_context().run(real.change_in_child, *json.loads(payload)["args"])
+            outcomes.send(b"!")
         pipe.send(None)
 
 

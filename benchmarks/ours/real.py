@@ -1,6 +1,7 @@
 """The tasks of W19, and the same function in a loop without a queue."""
 
 import asyncio
+import locale
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -71,6 +72,17 @@ def change_each(rows):
         orders.change(i)
         if _IS_ISOLATED:
             isolation.after_run("change", reuse=True)
+
+
+def change_in_child(i):
+    """Call the function, and then reset what a worker's child resets. It has no signals, logs or cancellations."""
+    isolation.reset_decimal_context()
+    change_each([i])
+    locale.setlocale(locale.LC_ALL), os.getcwd()  # noqa: PTH109 - as in a child
+    for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(timer, 0)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
 
 
 async def _change_concurrently(rows, coroutines):

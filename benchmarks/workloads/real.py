@@ -84,9 +84,10 @@ class W19(Workload):
         "worker command works on a backlog, and is measured for 3 seconds once all its processes have started. The "
         "bare loops call the same function without a queue, each in its own process. Isolated loops also check or "
         "reset their connection after each call, as a worker does, and so do the bare threads and children. The "
-        "children get their tasks from a parent that only claims and settles. Rows that name no other contender are "
-        "django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU time of the "
-        "server is PostgreSQL's, and does not include Redis."
+        "children get their tasks from a parent that only claims and settles. Like a worker's children, they are fresh "
+        "interpreters, reset their process after each task, and report each outcome at once. Rows that name no other "
+        "contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU "
+        "time of the server is PostgreSQL's, and does not include Redis."
     )
     prediction = (
         "The ORM takes most of the time. Four processes reach 0.77 of four bare loops, which is 2.1 x Celery. "
