@@ -49,7 +49,7 @@ from django_dhara.telemetry import counters
 #: How often the parent checks whether the current run should be stopped.
 TICK_SECONDS = 0.1
 #: If a run of a batch has not started after this many seconds, it is taken back, so that another child can run it.
-BATCH_SECONDS = 0.08
+BATCH_SECONDS = 0.1
 #: A function's stack is recorded this many seconds before its timeout.
 STACK_BEFORE_TIMEOUT_SECONDS = 0.3
 #: How long to wait for a process to exit after it has closed its connection.

@@ -55,7 +55,7 @@ MAX_FAILURES, PAUSE_SECONDS = 5, 0.5
 #: How long idle children are given to exit before they are killed. They give up sooner; see `child_main.STOP_SECONDS`.
 CLOSE_SECONDS = 12.0
 #: The runs of a batch are expected to take at most this many seconds together, and there are at most this many of them.
-EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS = 0.04, 50
+EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS = 0.06, 50
 #: Only runs with at least this timeout, in seconds, and with at most this many bytes of arguments are sent in batches.
 MIN_BATCH_TIMEOUT, MAX_BATCH_PAYLOAD = 1.0, 20_000
 #: An extra child has this many seconds to become ready, and exits if it has not been needed for this many.

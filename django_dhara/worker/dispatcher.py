@@ -70,8 +70,8 @@ class Dispatcher:
 
     @property
     def can_block_interpreter(self) -> bool:
-        """Whether any function is running in this process, where it could block the interpreter."""
-        return bool(self._coroutines if self._options.processes else self.count)
+        """Whether this worker runs functions in its own process, where they could block the interpreter."""
+        return not self._options.processes or bool(self._coroutines)
 
     @property
     def backlog_rate(self) -> float:
@@ -113,7 +113,8 @@ class Dispatcher:
 
     def record_empty_queue(self) -> None:
         if not self.count:
-            self._prefetch.was_idle = self._async_prefetch.was_idle = True
+            self._prefetch.record_idle()
+            self._async_prefetch.record_idle()
 
     def start(self, runs: list[Run]) -> None:
         """Have each run executed as soon as a slot is free. A suspect runs in a child process, if at all possible."""

@@ -157,7 +157,7 @@ def seem_fast(hands_back=True):
     if not hands_back:
         dispatcher.STALE_SECONDS *= 2400  # unlike an assignment, this fails if the constant has moved
     Prefetch.record_duration = lambda prefetch, seconds: setattr(prefetch, "_mean_seconds", 0.0001)
-    Prefetch.was_idle = property(lambda prefetch: False, lambda prefetch, value: None)
+    Prefetch._runs_to_observe = property(lambda prefetch: 0, lambda prefetch, value: None)
 
 
 @task

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from django.apps import AppConfig
 
-#: For each part, a method that it calls either continuously or for the next task.
+#: For each part, the methods that it calls either continuously or for the next task.
 PLACES = {
     "control loop": ("django_dhara.worker.runs", "ClaimedRuns", "check"),
     "settling": ("django_dhara.worker.settling", "Settler", "settle"),
@@ -13,7 +13,7 @@ PLACES = {
     "herald": ("django_dhara.run.signal_thread", "SignalThread", "_call"),
     "run thread": ("django_dhara.run.executors", "ThreadExecutor", "_work"),
     "event loop": ("asyncio.base_events", "BaseEventLoop", "_run_once"),
-    "child's thread": ("django_dhara.run.children", "ProcessExecutor", "_serve_one"),
+    "child's thread": ("django_dhara.run.children", "ProcessExecutor", "_serve_one", "_serve_batch"),
     "child's ear": ("django_dhara.run.child", "Child", "_dispatch_message"),
 }
 
@@ -39,6 +39,7 @@ class Vandal(AppConfig):
     def ready(self):
         from importlib import import_module
 
-        for part, (module, class_, name) in PLACES.items():
+        for part, (module, class_, *names) in PLACES.items():
             owner = getattr(import_module(module), class_)
-            setattr(owner, name, broken(getattr(owner, name), part))
+            for name in names:
+                setattr(owner, name, broken(getattr(owner, name), part))

@@ -47,20 +47,16 @@ def test_the_backup_does_not_renew_the_leases_of_a_frozen_worker(crew, database)
     assert database.task(task)["lost"] == 1
 
 
-def test_the_backup_process_starts_with_the_first_task_and_ends_with_the_worker(crew, database):
+def test_the_backup_process_starts_and_ends_with_the_worker(crew):
     worker = crew.start()
-    assert not children_of(worker)
-    task = database.add("count", "first")
-    until(lambda: database.states(task) == ["COMPLETED"])
-    [standin] = children_of(worker)
+    [standin] = until(lambda: children_of(worker))
     worker.signal(signal.SIGKILL)
     until(lambda: not lives(standin))
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "SIGTERM"])
-def test_the_backup_process_survives_a_stop_signal_while_it_starts(crew, database, tmp_path, number):
-    worker = crew.start()
-    database.add("hold", "held", str(tmp_path / "go"))
+def test_the_backup_process_survives_a_stop_signal_while_it_starts(crew, number):
+    worker = crew.run("dhara_worker")
     [standin] = until(lambda: children_of(worker), pause=0.001)
 
     def survives():

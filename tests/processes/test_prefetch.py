@@ -97,7 +97,9 @@ def after_many(seconds, **options):
     return pace
 
 
-@pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 400), (0.004, 500), (0.1, 10), (2, 0)])
+@pytest.mark.parametrize(
+    ("seconds", "ahead"), [(0.00001, 1000), (0.0005, 400), (0.004, 500), (0.08, 25), (0.125, 8), (2, 0)]
+)
 def test_the_prefetch_size_depends_on_the_run_time(seconds, ahead):
     assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
 
@@ -115,7 +117,7 @@ def test_a_few_slow_runs_do_not_shrink_a_large_prefetch():
     assert pace.prefetch == 1000
     for _ in range(20):
         pace.ended(0.5)
-    assert pace.prefetch < 30
+    assert pace.prefetch < 60
 
 
 def test_the_size_of_the_last_arguments_limits_the_prefetch():

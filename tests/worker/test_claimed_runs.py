@@ -56,15 +56,16 @@ def test_large_arguments_reduce_the_prefetch(runs, take):
     assert runs.demand(None).limit == runs.slots + 32
 
 
-def test_after_running_out_of_work_a_worker_prefetches_nothing_until_a_run_has_ended(runs):
-    """A burst of slow tasks would otherwise wait in the first worker that hears of it."""
+def test_after_running_out_of_work_a_worker_prefetches_nothing_until_a_run_has_ended_for_each_slot(runs):
+    """A burst of slow tasks would otherwise wait in the first worker that hears of it, if it includes a short one."""
     dispatcher = runs.dispatcher
     for _ in range(200):
         dispatcher.record_duration(a_run(), 0.0001)
     assert runs.demand(None).limit > dispatcher.slots
     dispatcher.record_empty_queue()
-    assert runs.demand(None).limit == dispatcher.slots
-    dispatcher.record_duration(a_run(), 0.0001)
+    for _ in range(dispatcher.slots):
+        assert runs.demand(None).limit == dispatcher.slots
+        dispatcher.record_duration(a_run(), 0.0001)
     assert runs.demand(None).limit > dispatcher.slots
 
 

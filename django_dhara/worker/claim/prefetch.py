@@ -19,7 +19,10 @@ from django_dhara.telemetry import log_lines
 PREFETCH_SECONDS = 0.05
 #: A claim costs as much as several short tasks. So if functions take less than `SHORT_SECONDS`, tasks are prefetched
 #: for longer. Child processes need more still, because their batches count as prefetched.
-SHORT_SECONDS, SHORT_PREFETCH_SECONDS, CHILD_PREFETCH_SECONDS = 0.025, 0.1, 0.15
+SHORT_SECONDS, SHORT_PREFETCH_SECONDS, CHILD_PREFETCH_SECONDS = 0.025, 0.1, 0.18
+#: Slower functions also get `SHORT_PREFETCH_SECONDS` if this many of them end each second. Short functions look slow
+#: when their threads wait for the GIL, and smaller claims would then cost the worker even more.
+BUSY_RUNS_PER_SECOND = 200
 #: The arguments of prefetched tasks should fit into this many bytes.
 PREFETCH_BYTES = 32_000_000
 #: Functions that take less than this many seconds are assumed not to block on I/O.
@@ -77,9 +80,8 @@ class Prefetch:
         self.slots, self.limit, self._in_children = slots, limit, in_children
         self._mean_seconds = _UNKNOWN_MEAN
         self._max_prefetch, self._weight = limit, _WEIGHT
-        #: Set when the worker has run out of work, and until a run ends. The next tasks may be slow ones, which other
-        #: workers could start sooner, so none are prefetched.
-        self.was_idle = False
+        #: How many more runs must end before tasks are prefetched again; see `record_idle()`.
+        self._runs_to_observe = 0
 
     @property
     def is_brief(self) -> bool:
@@ -94,11 +96,11 @@ class Prefetch:
 
     @property
     def prefetch(self) -> int:
-        if self.was_idle:
+        if self._runs_to_observe > 0:
             return 0
         seconds = CHILD_PREFETCH_SECONDS if self._in_children else SHORT_PREFETCH_SECONDS
         if self._mean_seconds >= SHORT_SECONDS:
-            seconds = PREFETCH_SECONDS
+            seconds = SHORT_PREFETCH_SECONDS if self.runs_per_second >= BUSY_RUNS_PER_SECOND else PREFETCH_SECONDS
         return min(int(self.runs_per_second * seconds), self._max_prefetch)
 
     @property
@@ -115,7 +117,15 @@ class Prefetch:
     def record_duration(self, seconds: float) -> None:
         """Record that a function took `seconds`."""
         self._mean_seconds += (seconds - self._mean_seconds) * self._weight
-        self.was_idle = False
+        self._runs_to_observe -= 1
+
+    def record_idle(self) -> None:
+        """Record that the worker has run out of work.
+
+        The next tasks may be slow ones, which other workers could start sooner. So none are prefetched until as many
+        runs have ended as there are slots. One run is not enough, since a short task may arrive along with slow ones.
+        """
+        self._runs_to_observe = self.slots
 
     def stalled(self) -> None:
         """Record that no task has started for a while, which means that the running functions are slow."""

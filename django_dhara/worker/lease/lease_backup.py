@@ -6,8 +6,9 @@ process sends the worker a signal, to check that it is alive. A live worker can 
 the backup process keeps renewing the lease of each started run until that run times out. A frozen or dead process does
 not respond, and its tasks are rescued.
 
-The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It is
-started when the worker claims its first task.
+The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It
+starts with the worker, so that it does not delay the first tasks. A worker with child processes needs it only once it
+has claimed an `async def` function.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def enqueue_burst(user):
 def _short_step(draw, uid):
     """A few steps do not succeed, and a few are slow enough that the worker takes the rest of their batch back."""
     [chosen] = draw.choices([brief, changes_session, changes_session_atomically], [5, 4, 1])
-    given = {"seconds": 0.1 if draw.random() < 0.01 else 0} | ({"does": "succeeds"} if draw.random() < 0.9 else {})
+    given = {"seconds": 0.13 if draw.random() < 0.01 else 0} | ({"does": "succeeds"} if draw.random() < 0.9 else {})
     using = {"queue_name": BURSTS}
     if draw.random() < 0.1:
         given["expires"], using["expires"] = AFTER_ITS_CLAIM, timedelta(seconds=AFTER_ITS_CLAIM)
