@@ -82,7 +82,7 @@ def on_standby(worker):
     return worker
 
 
-@pytest.mark.parametrize(("size", "seconds"), [(5, 0.05), (20, 0.15), (40, 0.16), (100, 0.4), (200, 0.5)])
+@pytest.mark.parametrize(("size", "seconds"), [(5, 0.05), (40, 0.4), (100, 0.5)])
 def test_the_poll_interval_on_standby_grows_with_the_group(worker, size, seconds):
     add_workers(size - 1)
     worker.notify(standby.EMPTY_CLAIMS + 1)

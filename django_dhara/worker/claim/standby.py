@@ -6,8 +6,8 @@ listening and polls frequently instead. It listens again as soon as it gets a ta
 are the ones that listen.
 
 The workers do not coordinate. Each chooses its poll interval from the size of its group (the workers that serve the
-same queues), so that the group as a whole polls at least every `GROUP_POLL_SECONDS`. These polls find any task that
-the listening workers leave, whether those workers are full, draining, frozen or dead, or lack the task's function.
+same queues), so that the group as a whole polls every `GROUP_POLL_SECONDS`. These polls find any task that the
+listening workers leave, whether those workers are full, draining, frozen or dead, or lack the task's function.
 """
 
 from __future__ import annotations
@@ -23,9 +23,6 @@ from django_dhara.durations import jitter
 MIN_WORKERS = 5
 #: The average time between two polls of a group whose workers are all dormant.
 GROUP_POLL_SECONDS = 0.01
-#: A larger group polls more often, so that a burst reaches each worker within `BURST_SECONDS`. But its polls are at
-#: least `MIN_GROUP_POLL_SECONDS` apart on average, unless `MAX_POLL_SECONDS` requires more of them.
-BURST_SECONDS, MIN_GROUP_POLL_SECONDS = 0.15, 0.004
 #: A dormant worker's longest poll interval. Commands are read with each poll, and must arrive within a second.
 MAX_POLL_SECONDS = 0.5
 #: A worker goes dormant after this many empty claims in quick succession. A notification causes up to four claims.
@@ -62,8 +59,7 @@ class Standby:
     @property
     def poll_seconds(self) -> float:
         """The poll interval while dormant."""
-        burst_seconds = max(BURST_SECONDS, self._group_size * MIN_GROUP_POLL_SECONDS)
-        return min(self._group_size * GROUP_POLL_SECONDS, burst_seconds, self._max_poll_seconds)
+        return min(self._group_size * GROUP_POLL_SECONDS, self._max_poll_seconds)
 
     def record_claim(self, tasks: int) -> None:
         """Record that a claim returned this many tasks."""
