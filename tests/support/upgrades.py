@@ -54,6 +54,9 @@ def connected(alias, settings):
 
 def migrate(connection, targets=NEWEST):
     executor = MigrationExecutor(connection)
+    if any(name and (app, name) not in executor.loader.graph for app, name in targets or ()):
+        executor.loader.replace_migrations = False  # Django 5.2 does this itself only when it migrates backwards
+        executor.loader.build_graph()
     executor.migrate(targets or executor.loader.graph.leaf_nodes("dhara"))
 
 
