@@ -75,7 +75,7 @@ def change_each(rows):
 
 
 def change_in_child(i):
-    """Call the function, and then reset what a worker's child resets. It has no signals, logs or cancellations."""
+    """Call the function, and then reset the connection and the process, as a worker's child does."""
     isolation.reset_decimal_context()
     change_each([i])
     locale.setlocale(locale.LC_ALL), os.getcwd()  # noqa: PTH109 - as in a child

@@ -20,8 +20,8 @@ PREFETCH_SECONDS = 0.05
 #: A claim costs as much as several short tasks. So if functions take less than `SHORT_SECONDS`, tasks are prefetched
 #: for longer. Child processes need more still, because their batches count as prefetched.
 SHORT_SECONDS, SHORT_PREFETCH_SECONDS, CHILD_PREFETCH_SECONDS = 0.025, 0.1, 0.18
-#: Slower functions also get `SHORT_PREFETCH_SECONDS` if this many of them end each second. Short functions look slow
-#: when their threads wait for the GIL, and smaller claims would then cost the worker even more.
+#: Slower functions also get `SHORT_PREFETCH_SECONDS` if at least this many runs end each second. Short functions look
+#: slow when their threads wait for the GIL, and smaller claims would then cost the worker even more.
 BUSY_RUNS_PER_SECOND = 200
 #: The arguments of prefetched tasks should fit into this many bytes.
 PREFETCH_BYTES = 32_000_000
