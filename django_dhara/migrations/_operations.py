@@ -10,10 +10,23 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import psycopg
 from django.contrib.postgres import operations as postgres
 from django.core.management import CommandError
 from django.db import migrations, models, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+
+
+class PipelinedMigration(migrations.Migration):
+    """Lets PostgreSQL execute each statement while Django writes the next ones. Each string must be one statement."""
+
+    def apply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
+        connection = schema_editor.connection
+        raw = connection.connection
+        if collect_sql or not (isinstance(raw, psycopg.Connection) and psycopg.Pipeline.is_supported()):
+            return super().apply(project_state, schema_editor, collect_sql)
+        with connection.wrap_database_errors, raw.pipeline():
+            return super().apply(project_state, schema_editor)
 
 
 class PostgresSQL(migrations.RunSQL):
