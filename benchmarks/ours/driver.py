@@ -182,6 +182,7 @@ def burst(count: str) -> None:
     """Keep the fleet on standby for a while, and then enqueue many tasks in one statement."""
     pace("3", "20")
     Producer().many("second", int(count))
+    time.sleep(1)  # the interpreter's shutdown would take a core away from the workers
 
 
 if __name__ == "__main__":

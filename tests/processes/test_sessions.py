@@ -52,9 +52,12 @@ def test_sessions_do_not_pile_up(crew, database, age, tasks):  # J01
     assert most - before <= 20
     if age == 0:
         until(lambda: database.clients(OTHERS) <= before)
-    clerks = len(database.sessions("dhara settle%"))  # the settle thread connects only under load
-    assert clerks <= 1
-    assert len(database.sessions("dhara %")) == 2 + clerks
+    # The settle thread connects only under load, and may do so just now. So one statement reads all sessions.
+    roles = database.rows(
+        "SELECT split_part(application_name, ' ', 2) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name LIKE 'dhara %%' ORDER BY 1"
+    )
+    assert [role for (role,) in roles] in (["listen", "worker"], ["listen", "settle", "worker"])
 
 
 def test_a_session_is_kept_between_runs_as_conn_max_age_says(crew, database):  # J01

@@ -43,9 +43,11 @@ def completes(database, name="count", **columns):
 
 
 def elect_listener(database, workers):
-    """Return the only worker that listens, which is the one that got the last task."""
+    """Return the only worker that listens, because it got a task that had to wait."""
     send_to_standby(database)
-    pid = database.value("SELECT pid FROM dhara_worker WHERE id = %s", database.task(completes(database))["worker_id"])
+    earlier = database.value("SELECT now() - interval '0.1 s'")
+    task = completes(database, enqueued_at=earlier, run_at=earlier)
+    pid = database.value("SELECT pid FROM dhara_worker WHERE id = %s", database.task(task)["worker_id"])
     until(lambda: listening(database) == {pid})
     return next(worker for worker in workers if worker.pid == pid)
 

@@ -82,7 +82,7 @@ def on_standby(worker):
     return worker
 
 
-@pytest.mark.parametrize(("size", "seconds"), [(5, 0.05), (40, 0.4), (100, 0.5)])
+@pytest.mark.parametrize(("size", "seconds"), [(5, 0.05), (40, 0.16), (130, 0.5)])
 def test_the_poll_interval_on_standby_grows_with_the_group(worker, size, seconds):
     add_workers(size - 1)
     worker.notify(standby.EMPTY_CLAIMS + 1)
@@ -115,8 +115,17 @@ def test_a_worker_that_gets_tasks_keeps_listening(worker):
         assert worker.is_listening
 
 
-def test_a_worker_listens_again_after_it_has_claimed_a_task(on_standby):
+def test_a_worker_stays_dormant_after_it_has_claimed_a_new_task(on_standby, monkeypatch):
+    monkeypatch.setattr(standby, "LATE_SECONDS", 60)
     a_task()
+    on_standby.step(0.11)
+    assert len(on_standby.runs.take.call_args.args[0]) == 1
+    on_standby.step(0)
+    assert not on_standby.is_listening
+
+
+def test_a_worker_listens_again_after_it_has_claimed_a_task_that_had_to_wait(on_standby):
+    a_task(enqueued_at=ago(0.03), run_at=ago(0.03))
     on_standby.step(0.11)
     on_standby.step(0)
     assert on_standby.is_listening
@@ -131,9 +140,9 @@ def test_standby_ends_by_itself(on_standby):
 
 
 def test_a_worker_on_standby_does_not_wake_for_a_task_that_becomes_due(on_standby):
-    a_task(run_at=ahead(0.05))
+    a_task(run_at=ahead(0.04))
     on_standby.step(0.11)
-    assert on_standby.pause >= 0.089 or on_standby.runs.take.call_args.args[0]  # a slow machine finds it due
+    assert on_standby.pause >= 0.044 or on_standby.runs.take.call_args.args[0]  # a slow machine finds it due
 
 
 def test_a_worker_that_uses_a_core_is_on_standby_until_its_functions_end(worker):
@@ -144,7 +153,7 @@ def test_a_worker_that_uses_a_core_is_on_standby_until_its_functions_end(worker)
     worker.cpu_seconds += 0.09
     worker.notify(every=0.1)
     assert not worker.is_listening
-    a_task()
+    a_task(enqueued_at=ago(0.03), run_at=ago(0.03))
     for _ in range(3):
         worker.cpu_seconds += 0.1
         worker.step(0.11)

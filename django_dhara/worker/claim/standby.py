@@ -2,8 +2,8 @@
 
 PostgreSQL delivers each notification to every listening session, at the cost of one transaction for each, and then all
 of the workers try to claim the same task. So a worker whose claims keep finding nothing goes *dormant*: it stops
-listening and polls frequently instead. It listens again as soon as it gets a task, so the workers that win the tasks
-are the ones that listen.
+listening and polls frequently instead. It listens again when it gets a task that had to wait, because that shows that
+too few workers are available.
 
 The workers do not coordinate. Each chooses its poll interval from the size of its group (the workers that serve the
 same queues), so that the group as a whole polls every `GROUP_POLL_SECONDS`. These polls find any task that the
@@ -22,11 +22,16 @@ from django_dhara.durations import jitter
 #: In a smaller group, workers never go dormant, because polling would cost about as much as it saves.
 MIN_WORKERS = 5
 #: The average time between two polls of a group whose workers are all dormant.
-GROUP_POLL_SECONDS = 0.01
+GROUP_POLL_SECONDS = 0.004
+#: A dormant worker's shortest poll interval. A burst reaches a small group soon enough without more polls.
+MIN_POLL_SECONDS = 0.05
 #: A dormant worker's longest poll interval. Commands are read with each poll, and must arrive within a second.
 MAX_POLL_SECONDS = 0.5
 #: A worker goes dormant after this many empty claims in quick succession. A notification causes up to four claims.
 EMPTY_CLAIMS = 12
+#: A dormant worker listens again if it gets a task that has waited this long. With a newer task, it has only been a
+#: little faster than the others, and listening would cost a dozen empty claims.
+LATE_SECONDS = 0.025
 #: The average time after which a worker listens again even if it got no task, since the queues may have become quiet.
 STANDBY_SECONDS = 30.0
 #: How long the size of the group is cached.
@@ -53,19 +58,19 @@ class Standby:
         self._empty_claims: deque[float] = deque(maxlen=EMPTY_CLAIMS)
         self._group_size = 0
         self._count_at = self._ends_at = 0.0
-        self._has_claimed = self._uses_cpu = False
+        self._is_needed = self._uses_cpu = False
         self._cpu_sample = monotonic(), process_time()
 
     @property
     def poll_seconds(self) -> float:
         """The poll interval while dormant."""
-        return min(self._group_size * GROUP_POLL_SECONDS, self._max_poll_seconds)
+        return min(max(self._group_size * GROUP_POLL_SECONDS, MIN_POLL_SECONDS), self._max_poll_seconds)
 
-    def record_claim(self, tasks: int) -> None:
-        """Record that a claim returned this many tasks."""
-        if tasks:
+    def record_claim(self, waits: list[float]) -> None:
+        """Record a claim. `waits` holds the seconds that each of its tasks has waited."""
+        if waits:
             self._empty_claims.clear()
-            self._has_claimed = True
+            self._is_needed |= max(waits) >= LATE_SECONDS
         else:
             self._empty_claims.append(monotonic())
 
@@ -90,13 +95,13 @@ class Standby:
 
     def begin(self) -> float:
         """Go dormant. Return the time of the first poll, which is random, so that the group's polls are spread."""
-        self._has_claimed, self._ends_at = False, monotonic() + STANDBY_SECONDS * jitter.uniform(0.5, 1.5)
+        self._is_needed, self._ends_at = False, monotonic() + STANDBY_SECONDS * jitter.uniform(0.5, 1.5)
         return monotonic() + self.poll_seconds * jitter.random()
 
     def should_end(self, *, is_busy: bool) -> bool:
         """Return whether a dormant worker should listen again. `is_busy` says whether it is running functions."""
         self._empty_claims.clear()
-        return (self._has_claimed or monotonic() >= self._ends_at) and not (is_busy and self.uses_cpu())
+        return (self._is_needed or monotonic() >= self._ends_at) and not (is_busy and self.uses_cpu())
 
     def uses_cpu(self) -> bool:
         """Return whether this process has kept a core busy since the previous measurement."""

@@ -13,20 +13,27 @@ def _record_standby():
     from django_dhara.worker.claim.standby import Standby
 
     standby.EMPTY_CLAIMS = 3  # under this load, a worker rarely finds nothing a dozen times in a row
-    begin, should_end = Standby.begin, Standby.should_end
+    begin, record_claim, should_end = Standby.begin, Standby.record_claim, Standby.should_end
 
     @wraps(begin)
     def begins(self):
         event("standby")
+        self.is_dormant = True
         return begin(self)
+
+    @wraps(record_claim)
+    def records(self, waits):
+        if waits and getattr(self, "is_dormant", False):
+            event("found on standby")
+        record_claim(self, waits)
 
     @wraps(should_end)
     def ends(self, *, is_busy):
         if is_over := should_end(self, is_busy=is_busy):
-            event("standby ended", has_claimed=self._has_claimed)
+            self.is_dormant = False
         return is_over
 
-    Standby.begin, Standby.should_end = begins, ends
+    Standby.begin, Standby.record_claim, Standby.should_end = begins, records, ends
 
 
 if IS_IN_A_RUN:
@@ -40,4 +47,4 @@ def begun(e):
 
 @occurrence(FOUND, 2)
 def found(e):
-    return sum(end["has_claimed"] for end in e.of("standby ended"))
+    return len(e.of("found on standby"))
