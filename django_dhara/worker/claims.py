@@ -273,7 +273,7 @@ class ClaimCoordinator:
         if must_wait := self.scope.must_wait(demand):
             demand = demand._replace(limit=0)
         self.notes.lowest_priority = self._lowest_priority(held_priority)
-        result = self._safe_claimer.claim(execute, demand, self.scope.next_view(), self.notes)
+        result = self._safe_claimer.claim(execute, demand, self.scope.next_view(demand), self.notes)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
         if demand.limit:
             counters.CLAIM_TASKS.observe(len(result.claims))

@@ -209,6 +209,25 @@ def test_empty_claim_for_one_kind_of_function_does_not_delay_other_kinds(clock, 
     assert mine.may_find_tasks(one_sided)
 
 
+def test_empty_claim_for_one_kind_of_function_is_repeated_only_once(clock):
+    mine, view = claim_scope.ClaimScope(), ClaimView("2026-01-01", "[1]")
+    one_sided = a_demand("async", left_out=["p"])
+
+    def claim(demand, *functions):
+        is_whole = mine.next_view(demand).is_whole
+        clock[0] += 0.01
+        mine.record_claim(demand, a_haul(*functions, view=view))
+        return is_whole
+
+    assert (claim(EVERYTHING, "p"), claim(one_sided)) == (True, False)
+    clock[0] += 1
+    assert (claim(EVERYTHING, "p"), claim(EVERYTHING, "p")) == (True, False)
+    assert mine.may_find_tasks(one_sided)
+    assert claim(one_sided)
+    clock[0] += 100
+    assert not mine.may_find_tasks(one_sided)
+
+
 @pytest.mark.thorough
 def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long

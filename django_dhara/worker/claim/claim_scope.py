@@ -58,10 +58,16 @@ class ClaimScope:
     def expect_new_tasks(self) -> None:
         self.exhausted_kinds = frozenset()
 
-    def next_view(self) -> ClaimView:
-        """Return the part of the index that the next claim should scan."""
-        self._claimed_at = monotonic()
-        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.full_scan_at
+    def next_view(self, demand: Demand | None = None) -> ClaimView:
+        """Return the part of the index that the next claim should scan.
+
+        A claim that excludes functions is repeated until it has made a full scan. It gets one on its second try,
+        because the more frequent claims for all functions would otherwise use each full scan that becomes due.
+        """
+        self._claimed_at = now = monotonic()
+        kinds = demand.kinds if demand and demand.limit and demand.left_out else ()
+        is_second_try = any(self._empty_until.get(kind, inf) <= now for kind in kinds)
+        self._was_full_scan = self._view.is_whole or now >= self.full_scan_at or is_second_try
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
 
     def record_claim(self, demand: Demand, result: ClaimResult, *, has_left_some: bool = False) -> None:
