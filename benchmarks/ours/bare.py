@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import json
 import multiprocessing
@@ -12,6 +13,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any, Self
 from uuid import UUID, uuid4
@@ -32,8 +34,8 @@ from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
 from django_dhara.states import Completed
 
 _BATCH = 500
-#: The largest batch that a worker gives to a child.
-_CHILDREN_BATCH = 50
+#: The batch for W19's tasks, which is the largest that a worker gives to a child.
+_REAL_BATCH = 50
 _LEASE_SECONDS = 30.0
 #: The columns that an enqueue fills, in the order of `row`.
 _COLUMNS = (
@@ -76,16 +78,40 @@ def worker(slots: int) -> None:
     """Drain until SIGTERM."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     children = [_Child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
+    coroutines = int(os.environ.get("BENCH_COROUTINES", "0"))
     with connect() as connection:
-        loop = Loop(connection, uuid4(), _CHILDREN_BATCH if children else _BATCH)
-        if children:
+        loop = Loop(connection, uuid4(), _REAL_BATCH if children or coroutines else _BATCH)
+        if children or coroutines:
             connection.execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")  # as in a worker
+        if children:
             _supervise(loop, children)
+        if coroutines:
+            from benchmarks.ours import real
+
+            asyncio.run(real.change_concurrently(_claim_rows(loop), coroutines))
+            signal.pause()
         while True:
             claims = loop.claim()
             loop.settle(claims)
             if not claims:
                 time.sleep(0.01)
+
+
+def _claim_rows(loop: Loop) -> Iterator[int]:
+    """Yield the argument of each task. Meanwhile, a thread settles an earlier batch and claims the next one."""
+
+    def exchange(ended: list[Claim]) -> list[Claim]:
+        loop.settle(ended)
+        return loop.claim()
+
+    with ThreadPoolExecutor(1) as thread:
+        ended: list[Claim] = []
+        running: list[Claim] = []
+        claims = loop.claim()
+        while claims:
+            following = thread.submit(exchange, ended)
+            yield from (json.loads(claim.payload)["args"][0] for claim in claims)
+            ended, running, claims = running, claims, following.result()
 
 
 def _supervise(loop: Loop, children: list[_Child]) -> None:

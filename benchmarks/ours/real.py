@@ -56,7 +56,7 @@ def loop(first: str, count: str, step: str) -> None:
     """Change a share of the rows without a queue. Then wait for SIGTERM, as a worker does."""
     rows = iter(range(int(first), int(count), int(step)))
     if coroutines := int(os.environ.get("BENCH_COROUTINES", "0")):
-        asyncio.run(_change_concurrently(rows, coroutines))
+        asyncio.run(change_concurrently(rows, coroutines))
     if threads := int(os.environ.get("BENCH_THREADS", "0")):
         with ThreadPoolExecutor(threads) as pool:
             list(pool.map(change_each, [rows] * threads))
@@ -85,7 +85,7 @@ def change_in_child(i):
         signal.signal(number, signal.default_int_handler)
 
 
-async def _change_concurrently(rows, coroutines):
+async def change_concurrently(rows, coroutines):
     """Each coroutine keeps one thread for all of its rows. Unless it is isolated, it keeps its session too."""
     release = sync_to_async(isolation.release_all)
 

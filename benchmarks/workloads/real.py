@@ -71,6 +71,7 @@ _CASES = {
     _ASYNC: _Case(function="achange"),
     _COROUTINES: _Case(LIMIT, loops=1, variables=_TEN),
     "bare, 10 isolated coroutines": _Case(LIMIT, loops=1, variables=_TEN | _ISOLATED),
+    "bare, 10 coroutines with a queue": _Case(LIMIT, function="achange", variables=_TEN | _ISOLATED),
     _OWN: _Case(function="change_in_transaction"),
     _ATOMIC: _Case(function="change_atomically"),
 }
@@ -85,7 +86,8 @@ class W19(Workload):
         "bare loops call the same function without a queue, each in its own process. Isolated loops also check or "
         "reset their connection after each call, as a worker does, and so do the bare threads and children. The "
         "children get their tasks from a parent that only claims and settles. Like a worker's children, they are fresh "
-        "interpreters, reset their process after each task, and report each outcome at once. Rows that name no other "
+        "interpreters, reset their process after each task, and report each outcome at once. The coroutines with a queue "
+        "are isolated too, and get their tasks from a thread that only claims and settles. Rows that name no other "
         "contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU "
         "time of the server is PostgreSQL's, and does not include Redis."
     )
