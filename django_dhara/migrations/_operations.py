@@ -7,6 +7,7 @@ of those that were written anew.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -15,18 +16,33 @@ from django.contrib.postgres import operations as postgres
 from django.core.management import CommandError
 from django.db import migrations, models, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.backends.postgresql.schema import DatabaseSchemaEditor
 
 
 class PipelinedMigration(migrations.Migration):
     """Lets PostgreSQL execute each statement while Django writes the next ones. Each string must be one statement."""
 
     def apply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
-        connection = schema_editor.connection
-        raw = connection.connection
-        if collect_sql or not (isinstance(raw, psycopg.Connection) and psycopg.Pipeline.is_supported()):
+        if collect_sql or not _can_pipeline(schema_editor):
             return super().apply(project_state, schema_editor, collect_sql)
-        with connection.wrap_database_errors, raw.pipeline():
-            return super().apply(project_state, schema_editor)
+        connection = schema_editor.connection
+        with connection.wrap_database_errors, connection.connection.pipeline() as pipeline:
+            try:
+                return super().apply(project_state, schema_editor)
+            finally:
+                with suppress(psycopg.errors.PipelineAborted):  # these statements followed the error that is raised
+                    pipeline.sync()
+
+
+def _can_pipeline(schema_editor: Any) -> bool:
+    """Another schema editor, or an execute wrapper, might join statements or depend on their immediate results."""
+    connection = schema_editor.connection
+    return (
+        type(schema_editor) is DatabaseSchemaEditor
+        and not connection.execute_wrappers
+        and isinstance(connection.connection, psycopg.Connection)
+        and psycopg.Pipeline.is_supported()
+    )
 
 
 class PostgresSQL(migrations.RunSQL):

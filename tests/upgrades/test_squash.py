@@ -1,11 +1,12 @@
 """The squashed migration gives new databases the same schema as the migrations that it replaces."""
 
 import pytest
+from django.db import ProgrammingError
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 
 from django_dhara.database import schema
-from tests.support.upgrades import connected, migrate
+from tests.support.upgrades import connected, migrate, tables
 
 SQUASHED = ("dhara", schema.SQUASHED_MIGRATION)
 REPLACED = [name for name in schema.migration_names() if name < "0025"]
@@ -68,3 +69,28 @@ def test_a_database_at_any_earlier_migration_upgrades_to_the_same_schema(migrate
     catalog, steps = migrated(name)
     assert schema.SQUASHED_MIGRATION not in steps
     assert catalog == migrated()[0]
+
+
+@pytest.fixture
+def empty(databases, django_db_blocker):
+    with django_db_blocker.unblock(), connected("empty", {"NAME": databases.make().parameters["dbname"]}) as connection:
+        yield connection
+
+
+@pytest.mark.parametrize("table", ["dhara_worker", "dhara_summary"])
+def test_a_failed_statement_raises_its_own_error_and_leaves_nothing_behind(empty, table, caplog):
+    with empty.cursor() as cursor:
+        cursor.execute(f"CREATE TABLE {table} ()")
+    with pytest.raises(ProgrammingError, match=f'"{table}" already exists'):
+        migrate(empty)
+    assert (tables(empty), MigrationLoader(empty).applied_migrations, caplog.messages) == ({table}, {}, [])
+
+
+@pytest.mark.thorough
+def test_an_execute_wrapper_may_add_statements(empty):
+    def add_setting(execute, sql, *arguments):
+        return execute(f"SET LOCAL lock_timeout = '5s'; {sql}" if sql.startswith("CREATE") else sql, *arguments)
+
+    with empty.execute_wrapper(add_setting):
+        migrate(empty)
+    assert "dhara_task" in tables(empty)
