@@ -75,7 +75,7 @@ class Loop:
 
 
 def worker(slots: int) -> None:
-    """Drain until SIGTERM."""
+    """Drain until SIGTERM. Coroutines stop at the first empty claim, and leave their last batches unsettled."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     children = [_Child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
     coroutines = int(os.environ.get("BENCH_COROUTINES", "0"))

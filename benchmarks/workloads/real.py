@@ -86,10 +86,10 @@ class W19(Workload):
         "bare loops call the same function without a queue, each in its own process. Isolated loops also check or "
         "reset their connection after each call, as a worker does, and so do the bare threads and children. The "
         "children get their tasks from a parent that only claims and settles. Like a worker's children, they are fresh "
-        "interpreters, reset their process after each task, and report each outcome at once. The coroutines with a queue "
-        "are isolated too, and get their tasks from a thread that only claims and settles. Rows that name no other "
-        "contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The CPU "
-        "time of the server is PostgreSQL's, and does not include Redis."
+        "interpreters, reset their process after each task, and report each outcome at once. The coroutines with a "
+        "queue are isolated too, and get their tasks from a thread that only claims and settles. Rows that name no "
+        "other contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The "
+        "CPU time of the server is PostgreSQL's, and does not include Redis."
     )
     prediction = (
         "The ORM takes most of the time. Four processes reach 0.77 of four bare loops, which is 2.1 x Celery. "

@@ -29,6 +29,9 @@ from django_dhara.models import AppliedMigration
 #: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
 #: comparing, so that the previous release still recognizes these migrations.
 REWRITTEN = {
+    # 0000_squashed_0024
+    "1:22f79c7ec3340f0ff8d1ad3345312aa40e086d6aa5a0460e7096f35393cdce5a":
+        "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351",
     # 0001_initial
     "1:2a7da7d5bb0eb854d85df74bf4aba4fcc6c5be83fbd091fb8fb7a5452a98f183":
         "1:75d1956091e94ffd13bd57be736aa1fd83128a08ea39e98bdea121fa2d4ca73c",
@@ -106,6 +109,7 @@ class History:
         self.applied = {MigrationName(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
         self.files = {MigrationName(*key) for key in files}
         self._squashed = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
+        self._squashes = {MigrationName(*key) for key, migration in files.items() if migration.replaces}
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
         stored_rows = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
         self._stored = {MigrationName(row.app, row.name): row for row in stored_rows}
@@ -135,7 +139,9 @@ class History:
         They probably come from a newer release. They may also be the result of someone deleting the newest migration
         files; the two cases cannot be distinguished.
         """
-        last_known_id = max((row_id for name, row_id in self.applied.items() if name in self.files), default=0)
+        # Django may record a squashed migration last, so only the rows of those that it replaces show its age.
+        known_names = (self.files | self._squashed) - self._squashes
+        last_known_id = max((row_id for name, row_id in self.applied.items() if name in known_names), default=0)
         return [name for name in self.missing if self.applied[name] > last_known_id]
 
     def new_name(self, missing: MigrationName) -> MigrationName | None:

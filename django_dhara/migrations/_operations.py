@@ -30,7 +30,7 @@ class PipelinedMigration(migrations.Migration):
             try:
                 return super().apply(project_state, schema_editor)
             finally:
-                with suppress(psycopg.errors.PipelineAborted):  # these statements followed the error that is raised
+                with suppress(psycopg.errors.PipelineAborted):  # skipped because an earlier statement failed
                     pipeline.sync()
 
 

@@ -228,6 +228,21 @@ def test_empty_claim_for_one_kind_of_function_is_repeated_only_once(clock):
     assert not mine.may_find_tasks(one_sided)
 
 
+@pytest.mark.parametrize("empty_every", [2, 3, 50, 10**6])
+def test_full_scans_take_a_tenth_of_the_time_if_functions_are_excluded(clock, empty_every):
+    mine, view = claim_scope.ClaimScope(), ClaimView("2026-01-01", "[1]")
+    one_sided, in_full_scans = a_demand("plain", "suspect", left_out=["unknown"]), 0.0
+    for number in range(20_000):
+        clock[0] += 0.01
+        for demand in (EVERYTHING, one_sided):
+            if demand is EVERYTHING or mine.may_find_tasks(demand):
+                seconds = 0.1 * mine.next_view(demand).is_whole
+                clock[0], in_full_scans = clock[0] + seconds, in_full_scans + seconds
+                is_empty = demand is one_sided and number % empty_every == 1
+                mine.record_claim(demand, a_haul(view=view) if is_empty else a_haul("p", view=view))
+    assert 0.05 < in_full_scans / (clock[0] - 100) < 0.105
+
+
 @pytest.mark.thorough
 def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long

@@ -222,7 +222,7 @@ def test_atomic_calls_the_methods_of_the_connection_object(own):
     ]
 
 
-@relies_on("Django", "execute_wrappers", "database/direct.py run/isolation.py")
+@relies_on("Django", "execute_wrappers", "database/direct.py migrations/_operations.py run/isolation.py")
 def test_an_execute_wrapper_can_be_installed_for_good(own):
     """A worker watches every query of a thread, and `execute_wrapper()` lasts only for a block."""
     wrapper = mock.Mock()
@@ -231,6 +231,14 @@ def test_an_execute_wrapper_can_be_installed_for_good(own):
     own.cursor().execute("SELECT 1")
     assert own.execute_wrappers == [wrapper]
     assert wrapper.call_args.args[1] == "SELECT 1"
+
+
+@relies_on("Django", "django.db.backends.postgresql.schema.DatabaseSchemaEditor", "migrations/_operations.py")
+def test_postgresql_has_a_schema_editor_of_its_own(own):
+    """The squashed migration uses a pipeline only with this class, and is slower with any other."""
+    from django.db.backends.postgresql.schema import DatabaseSchemaEditor
+
+    assert type(own.schema_editor()) is DatabaseSchemaEditor
 
 
 @relies_on(

@@ -193,6 +193,14 @@ def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, datab
     assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
 
 
+def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, database):
+    database.rows("DELETE FROM django_migrations WHERE name = '0000_squashed_0024'")  # as before an upgrade
+    planted.run()
+    assert database.value("SELECT name FROM django_migrations ORDER BY id DESC LIMIT 1") == "0000_squashed_0024"
+    planted.path("0003_name").unlink()
+    assert "Applied by a newer version of the code: garden.0003_name." in planted.run("--allow-newer")
+
+
 @pytest.mark.parametrize(("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.previous(), 22)])
 def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path, commit, count):
     """Whichever version has applied them, the other one finds nothing changed."""

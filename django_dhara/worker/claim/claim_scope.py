@@ -61,14 +61,18 @@ class ClaimScope:
     def next_view(self, demand: Demand | None = None) -> ClaimView:
         """Return the part of the index that the next claim should scan.
 
-        A claim that excludes functions is repeated until it has made a full scan. It gets one on its second try,
-        because the more frequent claims for all functions would otherwise use each full scan that becomes due.
+        If a claim that excludes functions finds nothing, it is repeated until it has made a full scan. So its second
+        try is always a full scan. Otherwise, the more frequent claims for all functions could take every full scan.
         """
-        self._claimed_at = now = monotonic()
-        kinds = demand.kinds if demand and demand.limit and demand.left_out else ()
-        is_second_try = any(self._empty_until.get(kind, inf) <= now for kind in kinds)
-        self._was_full_scan = self._view.is_whole or now >= self.full_scan_at or is_second_try
+        self._claimed_at = monotonic()
+        is_second_try = bool(demand and self._get_retried_kinds(demand))
+        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.full_scan_at or is_second_try
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
+
+    def _get_retried_kinds(self, demand: Demand) -> set[str]:
+        """Return the kinds of tasks that a claim which excludes functions looks for a second time."""
+        kinds = demand.kinds if demand.limit and demand.left_out else ()
+        return {kind for kind in kinds if self._empty_until.get(kind, inf) <= self._claimed_at}
 
     def record_claim(self, demand: Demand, result: ClaimResult, *, has_left_some: bool = False) -> None:
         """Record the result of a claim.
@@ -79,10 +83,10 @@ class ClaimScope:
         """
         self._view = result.view
         now = monotonic()
-        paused_until = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
-        if self._was_full_scan:
-            self.full_scan_at = paused_until
-        for kind in _get_claimed_kinds(result.claims):
+        pause = min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
+        if self._was_full_scan:  # if it was early, the rest of the previous pause is added
+            self.full_scan_at = min(max(now, self.full_scan_at) + pause, now + MAX_PAUSE_SECONDS)
+        for kind in _get_claimed_kinds(result.claims) | self._get_retried_kinds(demand):
             self._empty_until.pop(kind, None)
         self.exhausted_kinds = frozenset()
         if has_left_some:
@@ -92,7 +96,7 @@ class ClaimScope:
             if self._was_full_scan:
                 self.exhausted_kinds = demand.kinds
             if demand.left_out:
-                self.exclusions_paused_until = paused_until
+                self.exclusions_paused_until = now + pause
 
     def must_wait(self, demand: Demand) -> bool:
         """Return whether to delay a claim that excludes functions, because the previous one found nothing."""

@@ -6,7 +6,7 @@ listening and polls frequently instead. It listens again when it gets a task tha
 too few workers are available.
 
 The workers do not coordinate. Each chooses its poll interval from the size of its group (the workers that serve the
-same queues), so that the group as a whole polls every `GROUP_POLL_SECONDS`. These polls find any task that the
+same queues), so that a large group as a whole polls every `GROUP_POLL_SECONDS`. These polls find any task that the
 listening workers leave, whether those workers are full, draining, frozen or dead, or lack the task's function.
 """
 
