@@ -30,7 +30,7 @@ from django_dhara.models import AppliedMigration
 #: comparing, so that the previous release still recognizes these migrations.
 REWRITTEN = {
     # 0000_squashed_0024
-    "1:22f79c7ec3340f0ff8d1ad3345312aa40e086d6aa5a0460e7096f35393cdce5a":
+    "1:729a6e11fe7f466ef87a8e6d26e24e5c2337e1f03ef24e0827f1af2b865a190d":
         "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351",
     # 0001_initial
     "1:2a7da7d5bb0eb854d85df74bf4aba4fcc6c5be83fbd091fb8fb7a5452a98f183":

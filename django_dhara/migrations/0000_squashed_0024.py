@@ -21,7 +21,8 @@ class Migration(PipelinedMigration):
 
     replaces = [('dhara', '0001_initial'), ('dhara', '0002_applied_migrations'), ('dhara', '0003_operators'), ('dhara', '0004_dead_letters'), ('dhara', '0005_reapers'), ('dhara', '0006_row_checks'), ('dhara', '0007_schedules_and_events'), ('dhara', '0008_unique_keys'), ('dhara', '0009_held_columns'), ('dhara', '0010_held_indexes'), ('dhara', '0011_limits_and_links'), ('dhara', '0012_schedule_owners'), ('dhara', '0013_time_checks'), ('dhara', '0014_unique_starts'), ('dhara', '0015_help_texts'), ('dhara', '0016_retention_index'), ('dhara', '0017_prune_cursor'), ('dhara', '0018_rejoined_index'), ('dhara', '0019_slot_holders'), ('dhara', '0020_steps'), ('dhara', '0021_run_logs'), ('dhara', '0022_enqueue_permission'), ('dhara', '0023_alerts_and_summaries'), ('dhara', '0024_objects_index')]
 
-    initial = True
+    # Otherwise, --fake-initial would skip this migration on older tables, since it only checks that they exist.
+    initial = False
 
     operations = [
         migrations.CreateModel(

@@ -6,6 +6,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 
 from django_dhara.database import schema
+from django_dhara.management import migration_history
 from tests.support.upgrades import connected, migrate, tables
 
 SQUASHED = ("dhara", schema.SQUASHED_MIGRATION)
@@ -46,6 +47,12 @@ def migrated(databases, django_db_blocker):
 
 def test_it_replaces_every_migration_of_the_four_formats():
     assert MigrationLoader(None).disk_migrations[SQUASHED].replaces == [("dhara", name) for name in REPLACED]
+
+
+def test_its_stored_digest_stays_the_same():
+    """`dhara_migrate` refuses a migration whose digest has changed. If you edit the file, update `REWRITTEN`."""
+    digest = migration_history._read_digest(migration_history.MigrationName(*SQUASHED))
+    assert digest == "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351"
 
 
 @pytest.mark.thorough
@@ -94,3 +101,12 @@ def test_an_execute_wrapper_may_add_statements(empty):
     with empty.execute_wrapper(add_setting):
         migrate(empty)
     assert "dhara_task" in tables(empty)
+
+
+@pytest.mark.thorough
+def test_fake_initial_does_not_take_older_tables_for_current_ones(empty):
+    migrate(empty)
+    with empty.cursor() as cursor:
+        cursor.execute("DROP INDEX dhara_task_objects; DELETE FROM django_migrations")
+    with pytest.raises(ProgrammingError, match="already exists"):
+        MigrationExecutor(empty).migrate([SQUASHED], fake_initial=True)
