@@ -245,7 +245,7 @@ class ClaimCoordinator:
         return 0 if self._is_draining else self.tasks_left
 
     def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
-        self._standby.record_claim([claim.waited for claim in claims])
+        self._standby.record_claim(len(claims), max([claim.waited for claim in claims], default=0.0))
         if self.tasks_left is not None:
             self.tasks_left -= len(claims)
         self._runs.take(claims, sent_at + self._options.lease_seconds)

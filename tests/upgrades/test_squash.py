@@ -1,12 +1,14 @@
 """The squashed migration gives new databases the same schema as the migrations that it replaces."""
 
+from importlib.resources import files
+
 import pytest
 from django.db import ProgrammingError
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 
 from django_dhara.database import schema
-from django_dhara.management import migration_history
+from django_dhara.management import migration_digest, migration_history
 from tests.support.upgrades import connected, migrate, tables
 
 SQUASHED = ("dhara", schema.SQUASHED_MIGRATION)
@@ -51,8 +53,8 @@ def test_it_replaces_every_migration_of_the_four_formats():
 
 def test_its_stored_digest_stays_the_same():
     """`dhara_migrate` refuses a migration whose digest has changed. If you edit the file, update `REWRITTEN`."""
-    digest = migration_history._read_digest(migration_history.MigrationName(*SQUASHED))
-    assert digest == "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351"
+    digest = migration_digest.digest((files("django_dhara.migrations") / f"{SQUASHED[1]}.py").read_text())
+    assert migration_history.REWRITTEN[digest] == "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351"
 
 
 @pytest.mark.thorough

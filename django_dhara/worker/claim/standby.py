@@ -13,6 +13,7 @@ listening workers leave, whether those workers are full, draining, frozen or dea
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from time import monotonic, process_time
 from uuid import UUID
 
@@ -66,11 +67,11 @@ class Standby:
         """The poll interval while dormant."""
         return min(max(self._group_size * GROUP_POLL_SECONDS, MIN_POLL_SECONDS), self._max_poll_seconds)
 
-    def record_claim(self, waits: list[float]) -> None:
-        """Record a claim. `waits` holds the seconds that each of its tasks has waited."""
-        if waits:
+    def record_claim(self, tasks: int, waited: float = inf) -> None:
+        """Record that a claim returned this many tasks, of which the oldest has `waited` this many seconds."""
+        if tasks:
             self._empty_claims.clear()
-            self._is_needed |= max(waits) >= LATE_SECONDS
+            self._is_needed |= waited >= LATE_SECONDS
         else:
             self._empty_claims.append(monotonic())
 

@@ -22,10 +22,10 @@ def _record_standby():
         return begin(self)
 
     @wraps(record_claim)
-    def records(self, waits):
-        if waits and getattr(self, "is_dormant", False):
+    def records(self, tasks, *waited):
+        if tasks and getattr(self, "is_dormant", False):
             event("found on standby")
-        record_claim(self, waits)
+        record_claim(self, tasks, *waited)
 
     @wraps(should_end)
     def ends(self, *, is_busy):
