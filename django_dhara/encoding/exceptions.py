@@ -291,6 +291,8 @@ def _search(path: str) -> tuple[type, ...]:
     classes: list[type] = [BaseException]
     for cls in classes:
         classes += type.__subclasses__(cls)
+    # Compare the names first, without running the code of unrelated metaclasses.
+    classes = [cls for cls in classes if type.__getattribute__(cls, "__qualname__") == path.partition(":")[2]]
     return tuple(dict.fromkeys(cls for cls in classes if _path(cls) == path and not _is_stand_in(cls)))
 
 

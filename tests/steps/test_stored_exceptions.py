@@ -152,6 +152,20 @@ def test_a_class_that_its_module_does_not_contain_is_found_by_its_name():
     assert all(isinstance(copy_of(classes[0]())[0], cls) for cls in classes)
 
 
+def test_the_search_for_a_class_does_not_run_unrelated_metaclasses():
+    calls = []
+
+    class Watching(type):
+        def __getattribute__(cls, name):
+            calls.append(name)
+            return super().__getattribute__(name)
+
+    unrelated, generated = Watching("Unrelated", (Exception,), {}), type("Generated", (KeyError,), {})
+    calls.clear()
+    assert (isinstance(copy_of(generated())[0], generated), calls) == (True, [])
+    assert unrelated in Exception.__subclasses__()
+
+
 def test_a_validation_error_of_pydantic_keeps_its_errors():
     error = raised(lambda: Invoice(due="never"))
     copy, is_exact = copy_of(error)
