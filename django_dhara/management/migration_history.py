@@ -108,7 +108,7 @@ class History:
         #: The applied migrations in the order they were applied, each mapped to the id of its `django_migrations` row.
         self.applied = {MigrationName(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
         self.files = {MigrationName(*key) for key in files}
-        self._squashed = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
+        self._replaced = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
         self._squashes = {MigrationName(*key) for key, migration in files.items() if migration.replaces}
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
         stored_rows = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
@@ -129,7 +129,7 @@ class History:
     @property
     def missing(self) -> list[MigrationName]:
         """Applied migrations whose file is missing, excluding squashed migrations and those of removed apps."""
-        known_names = self.files | self._squashed | {name for name, row in self._stored.items() if row.file_may_go}
+        known_names = self.files | self._replaced | {name for name, row in self._stored.items() if row.file_may_go}
         return sorted(name for name in self.applied.keys() - known_names if _has_migrations(name.app))
 
     @property
@@ -140,7 +140,7 @@ class History:
         files; the two cases cannot be distinguished.
         """
         # Django may record a squashed migration last, so only the rows of those that it replaces show its age.
-        known_names = (self.files | self._squashed) - self._squashes
+        known_names = (self.files | self._replaced) - self._squashes
         last_known_id = max((row_id for name, row_id in self.applied.items() if name in known_names), default=0)
         return [name for name in self.missing if self.applied[name] > last_known_id]
 
@@ -184,7 +184,7 @@ class History:
             if not is_missing and (is_accepted or not migration_digest.is_comparable(row.digest)):
                 row.digest = self._get_digest(name)
             may_be_missing = is_accepted or (stored_row is not None and stored_row.file_may_go)
-            row.file_may_go = name == _OUR_SQUASH or name in self._squashed or (is_missing and may_be_missing)
+            row.file_may_go = name == _OUR_SQUASH or name in self._replaced or (is_missing and may_be_missing)
             row.accepted_at = Now() if is_accepted else stored_row.accepted_at if stored_row else None
             # There is nothing to store for a missing file that has not been accepted.
             if (row.digest or row.file_may_go) and (
