@@ -278,17 +278,36 @@ def test_i14_detects_a_slow_pickup_without_faults(story):
     assert story.broken() == set()
 
 
-def test_detects_throughput_that_does_not_recover(story):
+@pytest.mark.parametrize(
+    ("enqueued", "before", "after", "is_reported"),
+    [
+        (10, 10, 10, False),
+        (10, 10, 0, True),
+        (10, 10, 8, True),
+        (20, 10, 10, False),
+        (10, 20, 10, False),
+        (10, 20, 8, True),
+    ],
+    ids=["steady", "stopped", "slower", "overloaded", "caught up", "caught up and slower"],
+)
+def test_throughput_must_return_to_its_level_without_a_backlog(story, enqueued, before, after, is_reported):
+    """The arguments are tasks per second: those enqueued, and those completed before and after the fault."""
+
+    def times(rate, since, until):
+        return [since + number / rate for number in range(rate * (until - since))]
+
     story.event("phase", phase="load")
-    for number in range(120):
-        story.t = 10 + number * 0.1
-        story.enqueued(f"id-{number}").ran(f"id-{number}")
-    story.changes = [change._replace(t=10 + change.n / 12) for change in story.changes]
-    for moment in ("fault", "heal"):
-        story.event(moment, kind="end sessions")
-    story.t += 40
+    for number, t in enumerate(times(enqueued, 1, 60)):
+        story.t = t
+        story.enqueued(f"id-{number}")
+    for number, t in enumerate(times(before, 20, 30) + times(after, 30, 60)):
+        story.t = t - 1
+        story.changed("settle", "COMPLETED", f"id-{number}")
+    story.t = 29
+    story.event("fault", kind="end sessions").event("heal", kind="end sessions")
+    story.t = 59
     story.event("phase", phase="heal")
-    assert "throughput" in story.broken()
+    assert ("throughput" in story.broken()) == is_reported
 
 
 def test_i15_detects_an_unexpected_worker_exit(story):

@@ -20,6 +20,11 @@ def percentile(values, share):
     return ordered[min(int(len(ordered) * share), len(ordered) - 1)] if ordered else None
 
 
+def _rate(times, since, until):
+    """How many of the sorted `times` there are per second in a period."""
+    return (bisect_left(times, until) - bisect_left(times, since)) / (until - since)
+
+
 class Recovery:
     """The times of one run, in seconds: `deaths`, `outages`, `throughput`, `pickups`, `handed_back`."""
 
@@ -27,6 +32,7 @@ class Recovery:
         self._e = evidence
         self._claims = sorted((c.t, c.run_at, c.id) for c in evidence.changes if c.verb == "claim")
         self._acked = {id_: ack["t"] for ack in evidence.of("ack") for _, id_, _ in ack["made"]}
+        self._enqueued = sorted(self._acked.values())
         self._done = [c.t for c in evidence.changes if c.state == "COMPLETED"]
         self.deaths = list(self._deaths())
         self.outages = list(self._outages())
@@ -69,12 +75,15 @@ class Recovery:
     def _throughput(self):
         """The time from the end of a database fault until throughput is back at 90% of its earlier level.
 
+        The earlier level is at most the rate of enqueueing. Workers exceed that rate while they work off a backlog, but
+        cannot go on doing so.
+
         Yields (seconds, the end of the fault, seconds until the next fault or the end of the load). The first item is
         None if throughput had not recovered by then.
         """
         faults = [(b, e) for b, e in self._e.disturbances if self._e.load[0] + BEFORE < b < self._e.load[1]]
         for begins, back in faults:
-            before = self._rate(begins - BEFORE, begins)
+            before = min(_rate(times, begins - BEFORE, begins) for times in (self._done, self._enqueued))
             nexts = [b for b, _ in self._e.disturbances if b > back]
             until = min([self._e.load[1], *nexts])
             if before >= LEAST_RATE:
@@ -83,13 +92,10 @@ class Recovery:
     def _back_at(self, back, until, wanted):
         at = back
         while at + WINDOW <= until:
-            if self._rate(at, at + WINDOW) >= wanted:
+            if _rate(self._done, at, at + WINDOW) >= wanted:
                 return at - back
             at += 0.1
         return None
-
-    def _rate(self, since, until):
-        return (bisect_left(self._done, until) - bisect_left(self._done, since)) / (until - since)
 
     def _pickups(self):
         """The time from acknowledgement to start for tasks without a delay. By default, only outside faults."""
