@@ -187,10 +187,19 @@ def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, datab
     assert set(kept(database)) == {"0001_initial", "0002_size", "0003_name"}
     # --allow-newer does not help if there are migrations to apply, or if an older one is missing.
     planted.write("0002_other", "SELECT 1", after=["0001_initial"])
-    assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
+    line = only_line(planted.run("--allow-newer", code=1))
+    assert "garden.0002_size was applied but has since been deleted" in line
+    assert "--allow-newer has no effect, because this code has yet to apply garden.0002_other." in line
     planted.path("0002_other").unlink()
     planted.path("0003_name").write_text(files["0003_name"].replace("0002_size", "0001_initial"))
     assert "garden.0002_size was applied but has since been deleted" in only_line(planted.run("--allow-newer", code=1))
+
+
+def test_allow_newer_does_not_refuse_a_removal_that_is_accepted(planted):
+    planted.run()
+    planted.path("0003_name").unlink()
+    planted.write("0003_other", "SELECT 1", after=["0002_size"])
+    assert "Applying garden.0003_other" in planted.run("--allow-newer", "--accept", "garden.0003_name")
 
 
 def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, database):

@@ -117,10 +117,14 @@ class Command(flags.Command):
     def _find_problems(self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]) -> list[str]:
         """Describe the migrations that differ from their files, unless --accept or --allow-newer permits that."""
         newer_migrations = history.newer if options["allow_newer"] else []
-        if newer_migrations and not unapplied_migrations(connection):
-            self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer_migrations))}.")
-            return history.find_problems([*options["accept"], *newer_migrations])
-        return history.find_problems(options["accept"])
+        problems = history.find_problems(options["accept"])
+        if not newer_migrations:
+            return problems
+        if pending_migrations := unapplied_migrations(connection):
+            reason = f"--allow-newer has no effect, because this code has yet to apply {pending_migrations[0]}"
+            return problems if set(newer_migrations) <= set(options["accept"]) else [*problems, reason]
+        self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer_migrations))}.")
+        return history.find_problems([*options["accept"], *newer_migrations])
 
     def _check_accepted(self, history: History, accepted: list[MigrationName]) -> None:
         for name in accepted:
