@@ -35,15 +35,21 @@ from django_dhara.signals import current_run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
-#: Matches statements whose effect on the session may outlast the transaction. DO and CALL match, because they can run
-#: anything. `SET LOCAL` does not match. The SQL may contain several statements, each preceded by comments.
+#: A space or a comment, which may stand between any two words of SQL.
+_GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
+_TEMPORARY = rf"(?:(?:local|global){_GAP}++)?temp(?:orary)?"
+#: Matches statements whose effect on the session may outlast the transaction. `SET LOCAL` does not match. DO and CALL
+#: match, because they can run anything, and so do nested comments, because a pattern cannot find their end.
 _ALTERS_SESSION = re.compile(
-    r"(?:^|;)(?:\s|--[^\n]*\n|/\*.*?\*/)*"
-    r"(?:set\s+(?!local\s)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
-    r"|update\s+(?:pg_catalog\.)?pg_settings\b|create\s+(?:or\s+replace\s+)?(?:(?:local|global)\s+)?temp)"
-    r"|(?<!\binsert\s)(?<!\bmerge\s)\binto\s+(?:(?:local|global)\s+)?temp(?:orary)?\s|\bpg_temp\s*\."
-    r"|\b(?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?)\"?\s*\(",
-    re.IGNORECASE | re.DOTALL,
+    rf"""(?:^|;) {_GAP}*+
+             (?: set\b (?!{_GAP}++ local {_GAP}) | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
+       | \b (?: create {_GAP}++ (?:or {_GAP}++ replace {_GAP}++)? {_TEMPORARY}\b
+              | (?<!\binsert\s) (?<!\bmerge\s) into {_GAP}++ {_TEMPORARY} (?:{_GAP}|")
+              | update\b (?:{_GAP}|only|pg_catalog|[".])++ pg_settings\b
+              | pg_temp (?:_\d+)? "? {_GAP}*+ \.
+              | (?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
+       | /\* (?:(?!\*/).)*? /\*""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 #: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.
 _SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)

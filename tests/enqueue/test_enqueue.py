@@ -1037,7 +1037,7 @@ def test_missing_tables_raise_an_error_that_suggests_migrate(db):
         cursor.execute("ALTER TABLE dhara_task RENAME TO elsewhere")
     for asks in (lambda: add.enqueue(1), result.refresh, lambda: cancel(result), run_all):
         with (
-            pytest.raises(ProgrammingError, match=r"Run `manage\.py migrate --database default`") as told,
+            pytest.raises(ProgrammingError, match=r"Run `manage\.py migrate --database default`.*search_path") as told,
             transaction.atomic(),
         ):
             asks()

@@ -144,11 +144,25 @@ def alters(statement):
         "CREATE OR REPLACE TEMP VIEW note AS SELECT 1",
         "CREATE TABLE pg_temp.note (text text)",
         "DECLARE notes CURSOR WITH HOLD FOR SELECT 1",
-        "SELECT setseed(0.5)",
+        "SELECT setseed (0.5)",
+        "SELECT 1; SET work_mem = '77MB'",
+        "SET local.tenant = 7",
+        'SET"work_mem" = 77',
+        'CREATE TABLE "pg_temp" . note (text text)',
+        "CREATE TABLE pg_temp_3.note (text text)",
+        'SELECT 1 INTO TEMP"note"',
+        "EXPLAIN ANALYZE CREATE GLOBAL TEMP TABLE note AS SELECT 1",
+        'WITH one AS (SELECT 1) UPDATE ONLY "pg_catalog" . "pg_settings" SET setting = 77',
+        "UPDATE pg_settings SET setting = 77",
+        """SELECT pg_catalog."set_config" ('app.tenant', '7', false)""",
+        "SELECT pg_try_advisory_lock_shared (5)",
+        "/* a /* nested */ comment */ SET work_mem = '77MB'",
     ],
 )
-def test_a_statement_that_may_alter_its_session_is_noticed(statement):  # J12
-    assert alters(statement)
+@pytest.mark.parametrize("gap", [" ", "\n\t", "/**/", " /* a\ncomment */ ", "-- a comment\n", " --\r"])
+def test_a_statement_that_may_alter_its_session_is_noticed(statement, gap):  # J12
+    assert alters(statement.replace(" ", gap))
+    assert alters(gap + statement)
 
 
 @pytest.mark.parametrize(
@@ -159,6 +173,11 @@ def test_a_statement_that_may_alter_its_session_is_noticed(statement):  # J12
         "SELECT * FROM calls WHERE id = 1",
         "SELECT temp INTO STRICT reading FROM sensor",
         "SET LOCAL search_path TO elsewhere",
+        "SET /* for this transaction */ LOCAL search_path TO elsewhere, pg_temp",
+        "UPDATE app_note\nSET text = 'a' /* one */ /* two */",
+        "SELECT setting FROM pg_settings",
+        "CREATE TABLE temperature (degrees int)",
+        pytest.param("/* a comment */ " * 100 + "SELECT 1", id="many comments"),
     ],
 )
 def test_harmless_statements_do_not_mark_the_session_as_altered(statement):  # J12
