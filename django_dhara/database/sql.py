@@ -178,7 +178,7 @@ def _how_to_migrate(alias: str) -> str:
     if any(frame.f_globals.get("__name__") == "django.db.migrations.migration" for frame, _ in walk_stack(None)):
         latest = max(module.name for module in iter_modules(migrations.__path__) if module.name[0].isdigit())
         return f'Add ("dhara", "{latest}") to the dependencies of your migration.'
-    return f"Run `manage.py migrate --database {alias}`. If they exist, check the connection's search_path."
+    return f"Run `manage.py migrate --database {alias}`. If the tables exist, check the search_path."
 
 
 #: SQL condition for the rows of `pg_stat_activity` whose details are hidden from a role without pg_read_all_stats.

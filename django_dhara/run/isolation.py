@@ -39,7 +39,8 @@ from django_dhara.telemetry.optimizations import expect, is_usable
 _GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
 _TEMPORARY = rf"(?:(?:local|global){_GAP}++)?temp(?:orary)?"
 #: Matches statements whose effect on the session may outlast the transaction. `SET LOCAL` does not match. DO and CALL
-#: match, because they can run anything, and so do nested comments, because a pattern cannot find their end.
+#: match, because they can run anything, and so do nested comments, because a pattern cannot find their end. A hundred
+#: comment lines in a row match too, which ends a search that would otherwise take quadratic time.
 _ALTERS_SESSION = re.compile(
     rf"""(?:^|;) {_GAP}*+
              (?: set\b (?!{_GAP}++ local {_GAP}) | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
@@ -48,7 +49,8 @@ _ALTERS_SESSION = re.compile(
               | update\b (?:{_GAP}|only|pg_catalog|[".])++ pg_settings\b
               | pg_temp (?:_\d+)? "? {_GAP}*+ \.
               | (?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
-       | /\* (?:(?!\*/).)*? /\*""",
+       | /\* (?:(?!\*/).)*? /\*
+       | \n [ \t]*+ (?:--[^\n]*+ \s*+){{100}}""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 #: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.

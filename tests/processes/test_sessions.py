@@ -184,6 +184,11 @@ def test_harmless_statements_do_not_mark_the_session_as_altered(statement):  # J
     assert not alters(statement)
 
 
+def test_the_search_gives_up_in_a_long_block_of_comments():
+    assert not alters("-- DELETE FROM app_note;\n" * 99 + "SELECT 1")
+    assert alters("-- DELETE FROM app_note;\n" * 101 + "SELECT 1")
+
+
 def test_a_connection_with_a_high_descriptor_is_not_taken_for_dead():
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2000), hard))
