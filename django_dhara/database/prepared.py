@@ -37,7 +37,7 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         with connection.wrap_database_errors:
             cursors.count_down()
         return None
-    cursor: _Cursor = cursors[statement]
+    cursor: _Cursor = cursors[statement, raw.info.encoding]
     connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - wrap it as `cursor()` does
     return cursor.fetchall()
 
@@ -63,14 +63,17 @@ def number_parameters(statement: str) -> tuple[str, list[str]]:
     return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
-class _Cursors(dict[str, "_Cursor"]):
-    """The cursors of one connection, keyed by statement. Each cursor caches the type adapters for its statement."""
+class _Cursors(dict[tuple[str, str], "_Cursor"]):
+    """The cursors of one connection, keyed by statement and client encoding.
+
+    Each cursor caches the type adapters for its statement, and these keep the encoding with which they were created.
+    """
 
     def __init__(self, raw: psycopg.Connection[Any]) -> None:
         self._raw, self.remaining, self.may_prepare = raw, PREPARE_AFTER_STATEMENTS, False
 
-    def __missing__(self, statement: str) -> _Cursor:
-        return self.setdefault(statement, _Cursor(self._raw))
+    def __missing__(self, key: tuple[str, str]) -> _Cursor:
+        return self.setdefault(key, _Cursor(self._raw))
 
     def count_down(self) -> None:
         self.remaining -= 1

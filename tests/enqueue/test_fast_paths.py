@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from django_dhara import enqueue_many, lifecycle
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
-from django_dhara.database import prepared, sql
+from django_dhara.database import direct, prepared, sql
 from django_dhara.encoding import payload
 from django_dhara.encoding.jsonb import Walk, compact, normalised
 from django_dhara.errors import ArgumentsError
@@ -164,6 +164,19 @@ def test_a_prepared_enqueue_is_a_query_of_the_callers_transaction(preparing, dja
     assert add.using(after=kept).enqueue(1).state == "HELD"
     connection.close()
     assert prepared_after_enqueues() == ["INSERT"]
+
+
+@pytest.mark.parametrize("prepare", [False, True])
+@pytest.mark.parametrize("kind", [str, direct.DirectStatement])
+def test_statements_follow_a_change_of_the_client_encoding(preparing, kind, prepare):
+    prepared_after_enqueues()
+    statement = kind("SELECT %(text)s::text || 'é', length(%(text)s::text)::text")
+    for encoding in ("UTF8", "LATIN1", "UTF8"):
+        with transaction.atomic():
+            here(f"SET LOCAL client_encoding = '{encoding}'", {})
+            assert sql.run(connection, statement, {"text": "café"}, prepare=prepare) == [("caféé", "4")]
+            result = add.enqueue("café")
+        assert add.get_result(result.id).args == ["café"]
 
 
 def test_deallocated_statements_raise_one_error_and_turn_preparing_off(preparing):
