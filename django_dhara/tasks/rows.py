@@ -9,12 +9,13 @@ calls that use only the common options, and copying a task reuses the columns of
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
+from django_dhara.database.times import to_utc
 from django_dhara.encoding import objects, payload, rare_options
 from django_dhara.errors import add_note
 from django_dhara.states import State
@@ -233,8 +234,11 @@ def new_task(row: Row) -> NewTask:
 
 
 def _to_utc(when: datetime | None) -> datetime | None:
-    """Convert a time to UTC.
+    """Convert a time to UTC. If a naive time is ambiguous, take the later one, so that no task starts early.
 
-    Python allows offsets of 16 hours and more. PostgreSQL rejects them, which would abort the caller's transaction.
+    PostgreSQL would read a naive time in the session's time zone. It would also reject an offset of 16 hours or more,
+    which Python allows, and so abort the caller's transaction.
     """
-    return when.astimezone(UTC) if when is not None and when.tzinfo is not None else when
+    if when is None:
+        return None
+    return to_utc(when) if when.tzinfo else max(to_utc(when.replace(fold=fold)) for fold in (0, 1))

@@ -1266,3 +1266,23 @@ def test_the_error_for_too_large_arguments_names_the_option(db):
     with pytest.raises(PayloadTooLarge) as caught:
         add.enqueue("x" * 1_100_000)
     assert "MAX_PAYLOAD_BYTES" in caught.value.__notes__[-1]
+
+
+@pytest.mark.parametrize("session_zone", ["America/New_York", "Asia/Tokyo"])
+@pytest.mark.parametrize(
+    ("naive", "stored"),
+    [
+        ("2021-07-01 12:00", "2021-07-01 16:00"),
+        ("2021-11-07 01:30", "2021-11-07 06:30"),
+        ("2021-03-14 02:30", "2021-03-14 07:30"),
+    ],
+    ids=["summer", "repeated hour", "skipped hour"],
+)
+def test_naive_times_are_in_the_time_zone_of_the_project(db, settings, session_zone, naive, stored):
+    settings.USE_TZ, settings.TIME_ZONE = False, "America/New_York"
+    execute, when = sql.on("default"), datetime.fromisoformat(naive)
+    execute("SELECT set_config('TimeZone', %(zone)s, true)", {"zone": session_zone})
+    add.using(run_after=when).enqueue(1)
+    add.using(expires=when).enqueue(1)
+    times = execute("SELECT coalesce(expires_at, run_at) AT TIME ZONE 'UTC' FROM dhara_task", {})
+    assert times == [(datetime.fromisoformat(stored),)] * 2
