@@ -456,6 +456,21 @@ def a_retry_uses_what_was_released(s, wrong):
         s.note("deed", id="a", name=name)
 
 
+@breaks(fallbacks.nothing_is_used_after_its_release)
+def a_run_that_was_not_cut_off_skips_its_cleanup(s, wrong):
+    s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle", cancel_requested_at=None if wrong else s.t)
+    for name in ("rent", "forget", "release", "forget"):
+        s.note("deed", id="a", name=name)
+
+
+@breaks(fallbacks.nothing_is_used_after_its_release)
+def an_early_retry_does_not_allow_a_use_after_the_release(s, wrong):
+    s.add("a", fallbacks.rental).start("a").end("a", "CANCELED", "Cancel")
+    for name in ("rent", "forget", "release", *["forget"] * (not wrong), "use"):
+        s.note("deed", id="a", name=name)
+
+
 @breaks(fallbacks.a_retry_gets_the_corrected_arguments)
 def a_correction_is_lost(s, wrong):
     s.add("a", fallbacks.rental).note("deed", id="a", name="forget", arguments={"item": "second"})

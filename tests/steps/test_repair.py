@@ -14,7 +14,10 @@ from django_dhara.pruning.retention import erase_all
 from tests.app.models import Book
 from tests.app.tasks import add
 from tests.support.durable_runs import (
+    after_statement,
     bind,
+    call,
+    claim,
     enqueue,
     here,
     note,
@@ -24,6 +27,7 @@ from tests.support.durable_runs import (
     row,
     run_next,
     scripted,
+    settle,
     steps,
     work,
 )
@@ -117,6 +121,27 @@ def test_a_task_that_is_still_going_keeps_its_failure():
     work()
     assert (revive(result, from_step="card"), steps(result)["card"]) == (False, "FAILED")
     assert (cancel(result), revive(result, from_step="card"), [*steps(result)]) == ("canceled", True, ["pause"])
+
+
+@pytest.mark.parametrize(("times", "deeds"), [(1, ["use", "release"]), (2, ["release", "use"])])
+def test_a_failure_can_be_forgotten_if_a_cancellation_has_prevented_its_cleanup(times, deeds):
+    use = fails(times, "use")
+
+    def body(context):
+        try:
+            context.step("use", use)
+        finally:
+            context.step("release", note("release"))
+
+    result = enqueue(body)
+    run = claim()
+    with after_statement("step_insert", lambda: setattr(run, "canceled", cancel(result) == "requested")):
+        settle(call(run))
+    assert (outcome(result), steps(result), notes()) == ("CANCELED", {"use": "FAILED"}, [])
+    for _ in range(times):
+        assert revive(result, from_step="use")
+        work()
+    assert (row(result).state, notes()) == ("COMPLETED", deeds)
 
 
 def trying(step, tries):

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from time import sleep
 
 from django.db import transaction
@@ -134,9 +135,15 @@ def a_purchase_is_paid_once(e):
 
 @rule("fallback")
 def nothing_is_used_after_its_release(e):
-    """Only an operator's retry from the failure may change that order."""
+    """Only an operator's retry from the failure may change that order.
+
+    A failure is stored before its cleanup starts. If the run is cut off in between, the failure can be forgotten early.
+    """
     for life, names in _deeds(e, rental):
-        orders = [["rent", "use", "release"], ["rent", "release", *["forget"] * max(names.count("forget"), 1), "use"]]
+        cut_off = sum(_was_cut_off(e, version) for version in _ends(life))
+        early = list(takewhile("forget".__eq__, names[1:]))[:cut_off]
+        late = ["forget"] * max(names.count("forget") - len(early), 1)
+        orders = [["rent", *early, "use", "release"], ["rent", *early, "release", *late, "use"]]
         if not any(names == (order if life[-1].state == "COMPLETED" else order[: len(names)]) for order in orders):
             yield f"task {life.id} is {life[-1].state} with the steps {names}", life
 
@@ -156,13 +163,17 @@ def a_rental_is_only_refused_if_it_was_cut_off_and_corrected(e):
     corrections = grouped([each for each in e.noted("deed") if each.fields.get("arguments")], lambda each: each["id"])
     for life in e.lives_of(rental):
         corrected = max((each.n for each in corrections.get(life.id, ())), default=0)
-        ends = [version for version in life if version.was == "RUNNING" != version.state]
+        ends = _ends(life)
         cut_off = [version.n for version in ends if _was_cut_off(e, version)]
         for version in ends:
             end = e.end_of.get((life.id, version.lease), {})
             is_right = end.get("message", "").startswith(CUT_OFF) and cut_off and cut_off[0] < corrected
             if end.get("error") == "StepError" and not is_right:
                 yield f"task {life.id} was refused: {end['message']}", life
+
+
+def _ends(life):
+    return [version for version in life if version.was == "RUNNING" != version.state]
 
 
 def _was_cut_off(e, version):
