@@ -98,7 +98,10 @@ def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
 
 
 def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
-    db.session.open()
+    style_findings = _run_check(db, server.check_date_style, db)
+    yield from style_findings
+    if any(finding.id == server.DATE_STYLE.id for finding in style_findings):
+        return
     citus_findings = _run_check(db, schema.check_citus_tables, db)
     yield from citus_findings
     db.session.open()  # a check that has failed may have closed the session

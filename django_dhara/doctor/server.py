@@ -133,6 +133,21 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
         yield ISOLATION.finding(f"default_transaction_isolation is '{level}'", undo=instructions)
 
 
+DATE_STYLE = ProblemType(
+    "dhara.D028", Severity.ERROR,
+    "The server returns times in a style that psycopg cannot read",
+    "Enqueuing raises an error, workers exit, and the doctor cannot run its other checks.",
+    "If PGDATESTYLE or DATABASES['{database}']['OPTIONS']['options'] sets the style, remove it there. Otherwise:\n"
+    "ALTER ROLE SESSION_USER IN DATABASE {name} SET DateStyle = 'ISO';",
+)  # fmt: skip
+
+
+def check_date_style(case: DatabaseContext) -> Iterator[Finding]:
+    row = case.row("SELECT current_setting('DateStyle') AS style, quote_ident(current_database()) AS name")
+    if not row.style.startswith("ISO"):
+        yield DATE_STYLE.finding(f"DateStyle is '{row.style}'", database=case.database, name=row.name)
+
+
 SHORT_TIMEOUT = ProblemType(
     "dhara.D016", Severity.WARNING,
     "A server timeout is too short",

@@ -140,6 +140,15 @@ def test_the_advice_resets_a_setting_where_it_was_set(patient, where):
     assert patient.is_well()
 
 
+@pytest.mark.parametrize("style", ["German", "SQL, DMY", "Postgres"])
+def test_reports_a_date_style_that_psycopg_cannot_read(patient, style):
+    patient.does(f"ALTER DATABASE {patient.database.parameters['dbname']} SET DateStyle = '{style}'")
+    finding = patient.has("dhara.D028")
+    assert finding.what.startswith(f"DateStyle is '{style}")
+    patient.takes(finding)
+    assert patient.is_well()
+
+
 def test_the_advice_points_to_django_settings_if_they_set_the_value(patient):
     patient.settings["OPTIONS"] = {"options": "-c lock_timeout=200"}
     finding = patient.has("dhara.D016")
