@@ -154,9 +154,11 @@ def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app, i
         app.add_periodic_task(60, app.signature("shop.report"), name="news")
     registry.discover()
     write_declared(on("default"), "default")
-    assert "the undo deletes its schedule" in dhara_import("celery-beat", "--undo")
+    output = dhara_import("celery-beat", "--undo")
+    assert "the undo deletes its schedule" in output
+    assert output.endswith("With --apply this deletes 1 schedule that celery-beat runs again.\n")
     assert Schedule.objects.filter(function="shop.report").exists()
-    apply("--undo")
+    assert apply("--undo").endswith("Deleted 1 schedule that celery-beat runs again.\n")
     assert not Schedule.objects.filter(function="shop.report").exists()
 
 
