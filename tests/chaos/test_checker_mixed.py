@@ -460,8 +460,9 @@ def a_retry_uses_what_was_released(s, wrong):
 def a_run_that_was_not_cut_off_skips_its_cleanup(s, wrong):
     s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
     s.e.versions[-1] = replace(s.e.versions[-1], verb="settle", cancel_requested_at=None if wrong else s.t)
-    for name in ("rent", "forget", "release", "forget"):
+    for name in ("rent", "forget", "release", "forget", "use"):
         s.note("deed", id="a", name=name)
+    s.release("a").run("a")
 
 
 @breaks(fallbacks.nothing_is_used_after_its_release)
@@ -481,6 +482,15 @@ def a_correction_is_lost(s, wrong):
 def a_correction_is_refused_without_a_reason(s, wrong):
     s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
     s.e.versions[-1] = replace(s.e.versions[-1], verb="settle" if wrong else "rescue")
+    s.note("deed", id="a", name="forget", arguments={"item": "second"}).release("a").start("a")
+    s.event("end", id="a", lease=2, error="StepError", message=fallbacks.CUT_OFF).change("a", "DEAD")
+
+
+@breaks(fallbacks.a_rental_is_only_refused_if_it_was_cut_off_and_corrected)
+def a_correction_is_refused_although_no_child_has_died(s, wrong):
+    s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
+    error_class = f"django_dhara.errors.{'Discard' if wrong else 'ChildDied'}"
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle", error_class=error_class)
     s.note("deed", id="a", name="forget", arguments={"item": "second"}).release("a").start("a")
     s.event("end", id="a", lease=2, error="StepError", message=fallbacks.CUT_OFF).change("a", "DEAD")
 

@@ -139,9 +139,10 @@ def nothing_is_used_after_its_release(e):
 
     A failure is stored before its cleanup starts. If the run is cut off in between, the failure can be forgotten early.
     """
+    forgets = grouped([each for each in e.noted("deed") if each["name"] == "forget"], lambda each: each["id"])
     for life, names in _deeds(e, rental):
-        cut_off = sum(_was_cut_off(e, version) for version in _ends(life))
-        early = list(takewhile("forget".__eq__, names[1:]))[:cut_off]
+        pairs = zip(takewhile("forget".__eq__, names[1:]), forgets.get(life.id, ()), strict=False)
+        early = [name for name, forget in pairs if _follows_a_cut_off_run(e, life, forget)]
         late = ["forget"] * max(names.count("forget") - len(early), 1)
         orders = [["rent", *early, "use", "release"], ["rent", *early, "release", *late, "use"]]
         if not any(names == (order if life[-1].state == "COMPLETED" else order[: len(names)]) for order in orders):
@@ -176,14 +177,24 @@ def _ends(life):
     return [version for version in life if version.was == "RUNNING" != version.state]
 
 
+def _follows_a_cut_off_run(e, life, deed):
+    """A run that was refused does not count, because it could not reach its cleanup either."""
+    ends = [version for version in _ends(life) if version.n < deed.n and _error_of(e, version) != "StepError"]
+    return bool(ends) and _was_cut_off(e, ends[-1])
+
+
 def _was_cut_off(e, version):
     """Was the run ended by a fault, a cancel or a shutdown, and not by its function?"""
-    error = e.end_of.get((version.id, version.lease), {}).get("error")
     return (
         version.verb != "settle"
         or bool(version.cancel_requested_at)
-        or error not in {"Planned", "Discard", "StepError"}
+        or (version.error_class or "").endswith(".ChildDied")  # the function may have ended just before
+        or _error_of(e, version) not in {"Planned", "Discard", "StepError"}
     )
+
+
+def _error_of(e, version):
+    return e.end_of.get((version.id, version.lease), {}).get("error")
 
 
 @rule("wake")
