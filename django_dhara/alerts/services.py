@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime
 from functools import partial
 from itertools import groupby
 from threading import Thread
@@ -75,18 +74,18 @@ class Alerter(_ThreadedService):
         if not channels.enabled() or self._is_running("check"):
             return
         try:
-            turn = watch.take_turn(execute, self._pause * 0.9)
+            has_turn = watch.take_turn(execute, self._pause * 0.9)
         except psycopg.errors.UndefinedTable:
             log_lines.ALERT_FAILED.log_throttled(
                 "", channel="check", reason="a table is missing; run `manage.py migrate`"
             )
             return
-        if turn:
-            self._start("check", partial(self._check, turn))
+        if has_turn:
+            self._start("check", self._check)
 
-    def _check(self, turn: datetime) -> None:
+    def _check(self) -> None:
         try:
-            watch.check(self._database, turn)
+            watch.check(self._database)
         finally:
             due = sorted(outbox.find_due_channels(self._database) & channels.enabled().keys())
             for kind, names in groupby(due, lambda name: name.partition(" ")[0]):  # all mail shares one thread

@@ -46,19 +46,19 @@ WHERE NOT EXISTS (
     SELECT FROM dhara_alert_state WHERE checked_at > statement_timestamp() - make_interval(secs => %(pause)s))
 ON CONFLICT (id) DO UPDATE SET checked_at = excluded.checked_at
 WHERE state.checked_at <= statement_timestamp() - make_interval(secs => %(pause)s)
-RETURNING checked_at
+RETURNING true
 """
 
 
-def take_turn(execute: Execute, pause: float) -> datetime | None:
-    """Begin a turn and return the database's time, or None if the last turn began less than `pause` ago."""
-    rows = execute(_TAKE_TURN, {"pause": pause})
-    return rows[0][0] if rows else None
+def take_turn(execute: Execute, pause: float) -> bool:
+    """Begin a turn, unless the last one began less than `pause` ago. Return whether one has begun."""
+    return bool(execute(_TAKE_TURN, {"pause": pause}))
 
 
-def check(database: str, turn: datetime) -> None:
+def check(database: str) -> None:
     """Look for problems, and store a message for each channel if any has begun or ended."""
-    state = AlertState.objects.using(database).values_list("incidents", flat=True).get()
+    # Use the time of the latest turn. If this process was frozen, its own turn is older than the state that it reads.
+    state, turn = AlertState.objects.using(database).values_list("incidents", "checked_at").get()
     settings, overview = project.read_with_fallbacks(), stats.overview(database, None, stats.RANGES["1h"])
     if overview.slow:
         log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts=", ".join(overview.slow))

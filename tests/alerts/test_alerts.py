@@ -43,7 +43,8 @@ def _alerts(settings, webhook):
 
 def check(database="default"):
     """Do what a worker does when it is its turn."""
-    watch.check(database, watch.take_turn(sql.on(database), 0))
+    watch.take_turn(sql.on(database), 0)
+    watch.check(database)
     for channel in sorted(outbox.find_due_channels(database)):
         outbox.deliver(database, channel, 60)
 
@@ -247,9 +248,22 @@ def test_mail_uses_the_default_backend_of_a_project_that_does_not_queue_its_mail
 
 def test_only_one_process_gets_a_turn(execute):
     assert watch.take_turn(execute, 60)
-    assert watch.take_turn(execute, 60) is None
+    assert not watch.take_turn(execute, 60)
     AlertState.objects.update(checked_at=ago(61))
     assert watch.take_turn(execute, 60)
+
+
+def test_a_worker_that_was_frozen_after_taking_its_turn_does_not_date_an_alert_back(webhook, execute):
+    task = a_backlog()
+    check()
+    assert watch.take_turn(execute, 0)
+    task.delete()
+    check()
+    a_backlog()
+    watch.check("default")
+    check()
+    _, all_clear, alert = webhook.posted
+    assert alert["began"][0]["began_at"] >= all_clear["ended"][0]["ended_at"]
 
 
 def test_two_checks_that_overlap_announce_a_problem_once(webhook, monkeypatch):
