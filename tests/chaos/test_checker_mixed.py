@@ -334,6 +334,16 @@ def a_retry_writes_an_old_version(s, wrong):
     s.run("b").run("a") if wrong else s.run("a").run("b")
 
 
+@breaks(unique.replaced_arguments_never_run_after_newer_ones)
+def a_frozen_worker_starts_the_new_version_first(s, wrong):
+    s.add("a", unique.export, key="a", called=0.001).call("a", called=0.001).start("a").end("a", "HELD", "Planned")
+    s.add("b", unique.export, key="a", called=1.0).call("b", called=1.0)
+    s.change("b", "RUNNING", lease=1).change("b", "HELD", verb="rescue")
+    (s if wrong else s.run("a")).change("b").event("start", id="b", lease=1)
+    if wrong:
+        s.run("a")
+
+
 @breaks(events.each_subscriber_gets_each_event_once)
 def a_replay_repeats_an_event(s, wrong):
     s.note("published", event="e")

@@ -19,8 +19,9 @@ STOPPED = {"TaskCanceled", "CancelledError", "QueryInterrupted", "LeaseLost"}
 #: The exceptions that a fault can cause. A commit or a child process can fail outside the function.
 HARMED = {"OperationalError", "InterfaceError", "InternalError", "ChildDied", "WorkerLost", "LeaseLost"}
 #: The documented server errors, as (SQLSTATE, part of the statement). Workers cancel slow statements, the server
-#: cancels vacuums, and the scheduler does not wait for a lock held by a user's transaction.
-NAMED = (("57014", ""), ("55P03", "dhara:tick"))
+#: cancels vacuums, the scheduler does not wait for a lock held by a user's transaction, and logs do not wait for a
+#: vacuum that shortens their table.
+NAMED = (("57014", ""), ("55P03", "dhara:tick"), ("55P03", "dhara:check_log_lock"))
 
 
 class Planned(Exception):

@@ -102,15 +102,20 @@ def the_last_call_replaces_the_arguments(e):
 
 @rule("unique")
 def replaced_arguments_never_run_after_newer_ones(e):
-    """A call is newer if it began after the commit of the other."""
+    """A call is newer if it began after the commit of the other.
+
+    A worker may be frozen between a claim and its start, so a run is only later if both of them are.
+    """
     committed = {call["called"]: call.committed for call in e.noted("unique")}
     runs = (claim for claim in e.runs if claim.kwargs.get("called") and e.lives[claim.id].options["unique"].replace)
     for claims in grouped(runs, lambda claim: claim.kwargs["key"]).values():
-        newest = claims[0]
-        for claim in claims:
-            if committed[claim.kwargs["called"]] < newest.kwargs["called"]:
-                yield f"task {claim.id} ran after one with newer arguments", e.lives[claim.id], e.lives[newest.id]
-            newest = max(newest, claim, key=lambda each: each.kwargs["called"])
+        newest_call = 0.0
+        for index, claim in enumerate(claims):
+            commit, start = committed[claim.kwargs["called"]], e.start_of[claim.id, claim.lease]["t"]
+            for other in claims[:index] if commit < newest_call else ():
+                if commit < other.kwargs["called"] and e.start_of[other.id, other.lease]["t"] < start:
+                    yield f"task {claim.id} ran after one with newer arguments", e.lives[claim.id], e.lives[other.id]
+            newest_call = max(newest_call, claim.kwargs["called"])
 
 
 @cause
