@@ -136,8 +136,9 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
 DATE_STYLE = ProblemType(
     "dhara.D028", Severity.ERROR,
     "The server returns times in a style that psycopg cannot read",
-    "Enqueuing raises an error, workers exit, and the doctor cannot run its other checks.",
-    "If PGDATESTYLE or DATABASES['{database}']['OPTIONS']['options'] sets the style, remove it there. Otherwise:\n"
+    "enqueue() raises an error after inserting the task, workers exit, and the doctor cannot run its other checks.",
+    "If PGDATESTYLE or DATABASES['{database}']['OPTIONS']['options'] sets the style, remove it there. Otherwise, run "
+    "this as each role that your project uses, and restart its processes:\n"
     "ALTER ROLE SESSION_USER IN DATABASE {name} SET DateStyle = 'ISO';",
 )  # fmt: skip
 

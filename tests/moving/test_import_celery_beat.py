@@ -156,9 +156,9 @@ def test_undo_deletes_the_schedule_of_an_entry_without_django_celery_beat(app, i
     write_declared(on("default"), "default")
     output = dhara_import("celery-beat", "--undo")
     assert "the undo deletes its schedule" in output
-    assert output.endswith("With --apply this deletes 1 schedule that celery-beat runs again.\n")
+    assert output.endswith("With --apply this deletes 1 schedule from Dhara, because celery-beat takes over.\n")
     assert Schedule.objects.filter(function="shop.report").exists()
-    assert apply("--undo").endswith("Deleted 1 schedule that celery-beat runs again.\n")
+    assert apply("--undo").endswith("Deleted 1 schedule from Dhara, because celery-beat takes over.\n")
     assert not Schedule.objects.filter(function="shop.report").exists()
 
 

@@ -60,7 +60,7 @@ class Command(flags.Command):
         self.stdout.write(f"\n{_summary(report, f'back to {source}' if undo else 'to Dhara', applied=apply)}")
         if undo and (deleted := report.totals["needless"]):
             verb = "Deleted" if apply else "With --apply this deletes"
-            self.stdout.write(f"{verb} {format_count(deleted, 'schedule')} that {source} runs again.")
+            self.stdout.write(f"{verb} {format_count(deleted, 'schedule')} from Dhara, because {source} takes over.")
 
 
 def _existing_tables(source: str, database: str) -> list[Table]:
