@@ -18,14 +18,14 @@ class NoNamespace(Exception):
 
 
 def isolated(words):
-    """Return a command that runs `words` in a new network namespace, which has no connection to the machine's."""
+    """Return a command that runs `words` in a new network namespace, which has only its own loopback interface."""
     unshare = ["unshare", "--net", *([] if os.geteuid() == 0 else ["--map-current-user", "--keep-caps"])]
     trial = [*unshare, "ip", "link", "add", "name", "one", "type", "veth", "peer", "name", "other"]
     try:
         subprocess.run(trial, check=True, capture_output=True, text=True)
     except (OSError, subprocess.CalledProcessError) as error:
         raise NoNamespace(str(getattr(error, "stderr", error)).strip()) from error
-    return [*unshare, *words]
+    return [*unshare, "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *words]
 
 
 class Loopback:
@@ -66,7 +66,6 @@ class Namespaces(Loopback):
     def open(self):
         if [name for _, name in socket.if_nameindex()] != ["lo"]:
             raise NoNamespace("this process is in the machine's own network; use `python -m tests.chaos.cluster`")
-        _ip("link set lo up")
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         for number in NUMBERS:
             self._add(number)
