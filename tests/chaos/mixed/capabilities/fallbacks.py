@@ -178,8 +178,9 @@ def _ends(life):
 
 
 def _follows_a_cut_off_run(e, life, deed):
-    """A run that was refused does not count, because it could not reach its cleanup either."""
-    ends = [version for version in _ends(life) if version.n < deed.n and _error_of(e, version) != "StepError"]
+    """A run that was refused or never started does not count, because it could not reach its cleanup either."""
+    ends = [version for version in _ends(life) if version.n < deed.n and (life.id, version.lease) in e.start_of]
+    ends = [version for version in ends if _error_of(e, version) != "StepError"]
     return bool(ends) and _was_cut_off(e, ends[-1])
 
 
