@@ -66,8 +66,9 @@ def check(database: str) -> None:
     tracker = Tracker(state, turn, after=settings.alert_after_seconds, clear=settings.alert_clear_seconds)
     tracker.see(problems, partial(_may_last, overview))
     alert = Alert(database, tracker.take_began(), tracker.take_ended())
-    if tracker.state != state:
-        outbox.add(alert, tracker.state, state)
+    if state | tracker.state != state:
+        # Without the time, the state would be the same before and after an incident, and a frozen check could follow.
+        outbox.add(alert, tracker.state | {"changed_at": turn.isoformat()}, state)
 
 
 def _may_last(overview: stats.Overview, incident: Incident) -> bool:

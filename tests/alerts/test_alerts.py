@@ -280,6 +280,22 @@ def test_two_checks_that_overlap_announce_a_problem_once(webhook, monkeypatch):
     assert webhook.kinds("began") == ["no_workers"]
 
 
+def test_a_check_that_was_frozen_during_a_whole_incident_does_not_announce_it_again(webhook, monkeypatch):
+    overview = stats.overview
+
+    def frozen(*args):
+        monkeypatch.setattr(stats, "overview", overview)
+        outdated = overview(*args)
+        check(), task.delete(), check()
+        return outdated
+
+    check()
+    monkeypatch.setattr(stats, "overview", frozen)
+    task = a_backlog()
+    check()
+    assert (webhook.kinds("began"), webhook.kinds("ended")) == (["no_workers"], ["no_workers"])
+
+
 def test_a_check_that_is_too_slow_sends_no_all_clear(webhook, monkeypatch, caplog):
     def too_slow(*args):
         raise stats.TooSlow
