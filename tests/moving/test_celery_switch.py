@@ -18,6 +18,7 @@ SETTINGS = f"""
 CELERY_WORKER_CONCURRENCY = 2
 CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 0.2
+CELERY_BEAT_SYNC_EVERY = 1  # with unsaved runs, beat deadlocks if SIGTERM arrives during one of its queries
 CELERY_BEAT_SCHEDULE = dict(code=dict(task="shop.tasks.send_receipt", schedule=10**8, args=[{IN_CODE}]))
 CELERY_BEAT_SCHEDULE["often"] = dict(task="shop.tasks.idle", schedule=1)  # so that workers notice changes soon
 """
