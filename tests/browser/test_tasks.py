@@ -336,9 +336,12 @@ def test_a_row_is_retried_with_its_button_and_the_list_refreshes_on_request(brow
         page.wait_for_selector(".messagelist")
         assert (fresh(task).state, page.url.endswith("?q=queue:default")) == ("PENDING", True)
         assert page.inner_text(".dhara-said") == "Not refreshing"
-        page.get_by_role("button", name="Start refreshing").click()
         a_task()
-        until(lambda: page.clock.run_for(5000) or page.locator("#result_list tbody tr").count() == 2)
+        page.get_by_role("button", name="Start refreshing").click()
+        until(lambda: page.locator("#result_list tbody tr").count() == 2)
+        a_task()
+        page.clock.run_for(5000)  # only once, because the time limit of the page's request runs on this clock too
+        until(lambda: page.locator("#result_list tbody tr").count() == 3)
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)
