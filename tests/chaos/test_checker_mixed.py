@@ -482,6 +482,16 @@ def an_early_retry_does_not_allow_a_use_after_the_release(s, wrong):
         s.note("deed", id="a", name=name)
 
 
+@breaks(fallbacks.nothing_is_used_after_its_release)
+def only_the_last_run_that_could_clean_up_excuses_an_early_retry(s, wrong):
+    s.add("a", fallbacks.rental).start("a").end("a", "DEAD", "Discard")
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle" if wrong else "rescue")
+    s.release("a").start("a").end("a", "DEAD", "StepError")
+    s.e.versions[-1] = replace(s.e.versions[-1], verb="settle")
+    s.release("a").change("a", "RUNNING", lease=3).change("a", "CANCELED", verb="rescue")  # it never started
+    s.note("deed", id="a", name="rent").note("deed", id="a", name="forget")
+
+
 @breaks(fallbacks.a_retry_gets_the_corrected_arguments)
 def a_correction_is_lost(s, wrong):
     s.add("a", fallbacks.rental).note("deed", id="a", name="forget", arguments={"item": "second"})
