@@ -67,7 +67,7 @@ def check(database: str) -> None:
     tracker.see(problems, partial(_may_last, overview))
     alert = Alert(database, tracker.take_began(), tracker.take_ended())
     if state | tracker.state != state:
-        # Without the time, the state would be the same before and after an incident, and a frozen check could follow.
+        # The time makes each state unique, so a check that was frozen during a whole incident cannot save its result.
         outbox.add(alert, tracker.state | {"changed_at": turn.isoformat()}, state)
 
 
