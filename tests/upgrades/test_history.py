@@ -210,7 +210,9 @@ def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, da
     assert "Applied by a newer version of the code: garden.0003_name." in planted.run("--allow-newer")
 
 
-@pytest.mark.parametrize(("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.previous(), 22)])
+@pytest.mark.parametrize(
+    ("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.THIRD, 22), (versions.FOURTH, 24)]
+)
 def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path, commit, count):
     """Whichever version has applied them, the other one finds nothing changed."""
     released = tmp_path / "released"
@@ -235,10 +237,10 @@ def test_our_rewritten_migrations_keep_their_released_digests(garden, database, 
     garden.run(*["--allow-newer"] * (count < len(after)), **old)
 
 
-def test_the_previous_release_accepts_the_squashed_migration_of_plain_migrate(garden, checkout):
+def test_the_release_of_format_3_accepts_the_squashed_migration_of_plain_migrate(garden, checkout):
     garden.run("migrate")
     garden.run("migrate", "dhara", "0022")  # later migrations would need --allow-newer
-    garden.run("--check", PYTHONPATH=f"{garden.folder}{os.pathsep}{checkout(versions.previous())}")
+    garden.run("--check", PYTHONPATH=f"{garden.folder}{os.pathsep}{checkout(versions.THIRD)}")
 
 
 def test_accepting_an_unchanged_migration_reports_nothing_to_accept(planted):

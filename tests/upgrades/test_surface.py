@@ -2,7 +2,7 @@
 
 `surface.json` lists the public names in every module of commit 36add36, with the arguments of functions and the members
 of classes. The other `surface_*.json` do the same for their commits, and `exports.json` has each `__all__` of
-all these commits. Never edit these files.
+all these commits. Never remove anything from these files.
 """
 
 import inspect
@@ -25,6 +25,7 @@ SURFACES = {
         ("36add36", "surface.json"),
         ("dc27481", "surface_dc27481.json"),
         ("85bff0d5", "surface_85bff0d5.json"),
+        ("e9335811", "surface_e9335811.json"),
     )
 }
 #: Only the worker calls these, and they now need more arguments than in the release.

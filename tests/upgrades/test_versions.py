@@ -25,7 +25,11 @@ with_either_release = pytest.mark.parametrize(
 
 
 def test_workers_require_only_the_migrations_of_the_previous_release(folders):
-    assert versions.newest_migration(folders["previous"]) == schema.REQUIRED_MIGRATION
+    assert versions.newest_migration(folders["previous"]) >= schema.REQUIRED_MIGRATION
+
+
+def test_this_version_needs_format_3(checkout):
+    assert versions.newest_migration(checkout(versions.THIRD)) == schema.REQUIRED_MIGRATION
 
 
 @pytest.mark.promise
@@ -35,9 +39,16 @@ def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, data
     enqueue_and_run(both, crews, database)
 
 
-@with_format_2
-def test_this_version_also_works_beside_the_release_of_format_2(both, crews, database, make_tables):
-    make_tables("present")
+@pytest.mark.parametrize(
+    ("release", "tables"),
+    [
+        pytest.param(versions.SECOND, "present", id="format 2"),
+        pytest.param(versions.THIRD, "present", id="format 3"),
+        pytest.param(versions.THIRD, "previous", id="format 3, on its tables"),
+    ],
+)
+def test_this_version_also_works_beside_older_releases(both, crews, database, tables, make_tables):
+    make_tables(tables)
     enqueue_and_run(both, crews, database)
 
 

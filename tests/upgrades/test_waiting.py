@@ -7,6 +7,11 @@ import pytest
 
 from tests.app import upgraded
 from tests.support.polling import until
+from tests.upgrades import versions
+
+with_either_release = pytest.mark.parametrize(
+    "release", [versions.THIRD, versions.previous()], ids=["format 3", "previous"]
+)
 
 ENQUEUE = """
 from tests.app import stepped, upgraded
@@ -48,7 +53,8 @@ def effects(database):
     return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
 
 
-def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, both, crews, database, tmp_path):
+@with_either_release
+def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, both, crews, database, tmp_path, release):
     shell("previous", ENQUEUE.format(go=str(tmp_path / "go")))
     old = crews["previous"].start("--queues", "default")
     open_waits = "SELECT count(*) FROM dhara_step WHERE state = 'OPEN' AND name IN ('pause', 'paid')"
@@ -71,8 +77,8 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, bo
         "keeps_types": [True] * 4, "read_books": 50,
     }  # fmt: skip
     once = dict.fromkeys(("before sleep", "after sleep", "remind", "ship", "refund", "line", "wallet"), 1)
-    # The previous version did not store the failure of "card", so that step is tried again.
-    assert effects(database) == once | {"pay": 3, "card": cards + 1}
+    # The release of format 3 did not store the failure of "card", so that step is tried again.
+    assert effects(database) == once | {"pay": 3, "card": cards + (release == versions.THIRD)}
     assert database.rows("SELECT DISTINCT reads FROM app_book") == [(1,)]
 
 
@@ -90,6 +96,7 @@ print(response.status_code, response.content.decode())
 """
 
 
+@pytest.mark.parametrize("release", [versions.THIRD], ids=["format 3"])
 def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(shell, both, crews, database):
     both[1].migrate()
     shell("present", "from tests.app.upgraded import falls_back; falls_back.enqueue()")
@@ -107,6 +114,7 @@ def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(sh
     assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
 
 
+@with_either_release
 def test_the_previous_version_continues_the_waits_of_this_one(shell, both, crews, database):
     both[1].migrate()
     shell("present", "from tests.app.upgraded import *; sleeps.enqueue(), receives.enqueue()")
