@@ -33,6 +33,7 @@ DharaError
 Suspended (BaseException)              ends the run of a task that waits; do not catch it
 """
 
+from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -229,8 +230,8 @@ class ChildDied(Recorded):
 class TaskTimeout(Recorded, TimeoutError):
     """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
 
-    If the task will be retried while the timed-out function is still running on a thread, the function's next database
-    query raises this exception.
+    If the task will be retried while the timed-out function is still running on a thread, the function's database
+    queries raise this exception.
     """
 
 
@@ -240,6 +241,17 @@ class TaskInterrupted(Recorded):
 
 class TaskCanceled(Recorded):
     """The task was canceled. Raise it when `context.canceled` is true to end the task as CANCELED."""
+
+
+def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield the exception, those that led to it, and the members of any groups among them."""
+    errors, seen = [error], set()
+    while errors:
+        if (error := errors.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            yield error
+            errors += [error.__context__, error.__cause__]
+            errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 
 def add_note(error: BaseException, note: str) -> None:

@@ -53,6 +53,7 @@ MEMBERS = {
     "run.executors:Executor": {"ground": "location", "place": "get_traceback"},
     "run.process_executor:ProcessExecutor": {"place": "get_traceback"},
     "run.signal_thread:SignalThread": {"lives": "is_alive"},
+    "run.state:Run": {"is_superseded": "cutoff"},
     "telemetry.log_lines:Event": {"is_heard": "is_enabled", "murmur": "log_throttled", "tell": "log"},
     "telemetry.log_lines:LogThrottle": {"sum_up": "flush"},
     "worker.claim.claim_scope:ClaimScope": {

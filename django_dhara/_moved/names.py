@@ -882,7 +882,14 @@ RENAMED: dict[str, dict[str, str]] = {
         "Waiting": "Executor",
         "call_coroutine": "run.async_executor.call_coroutine",
     },
-    "run.interrupts": {"acall": "acall_with_soft_timeout", "call": "call_with_soft_timeout"},
+    "run.interrupts": {
+        "acall": "acall_with_soft_timeout",
+        "allow_cleanup_queries": "run.cutoff.allow_cleanup_queries",
+        "call": "call_with_soft_timeout",
+        "guard_commit": "run.cutoff.guard_commit",
+        "raise_if_superseded": "run.cutoff.raise_if_cut_off",
+        "supersede_if_retried": "run.timeouts.cut_off_if_retried",
+    },
     "run.isolation": {
         "fresh_numbers": "reset_decimal_context",
         "own_context": "make_thread_context",

@@ -249,7 +249,7 @@ ARRIVED = {
     "maintenance.services": {"services": "Service run_services"},
     "pruning.old_tasks": {"lifecycle.reaper": "count_expired prune prune_batch"},
     "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
-    "run.interrupts": {"run.overdue": "guard_commit raise_if_superseded"},
+    "run.cutoff": {"run.overdue": "guard_commit raise_if_cut_off"},
     "run.state": {"execution": "Reporter Run"},
     "stats.tally": {"stats.past": "Tally"},
     "tasks.backends": {

@@ -105,6 +105,9 @@ class Options:
     backoff_cap_seconds: float = number_field(300.0, at_least=0.001, at_most=31 * _DAY)
     #: How long a run may take before it counts as failed.
     timeout_seconds: float = number_field(3600.0, at_least=0.1, at_most=31 * _DAY)
+    #: Stop the queries of a timed-out function on a thread even if no retry follows. If this is off, the last attempt
+    #: may [finish its work](retries.md#when-a-run-is-cut-off) although its task is DEAD.
+    stop_last_attempt: bool = False
     #: Maximum number of timed-out functions that may keep running on threads. If this is exceeded, the worker drains
     #: and exits with code 1.
     max_abandoned: int = number_field(10, at_least=1, at_most=1000)

@@ -31,6 +31,8 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
     (text, names), encoding = number_parameters(statement), raw.info.encoding
     values = [None if (value := parameters[name]) is None else str(value).encode(encoding) for name in names]
     with connection.wrap_database_errors, raw.lock:
+        if not connection.autocommit and raw.pgconn.transaction_status == TransactionStatus.IDLE:
+            return None  # another thread has just rolled back, so the statement would commit by itself; see `abort.py`
         result = raw.pgconn.exec_params(text.encode(encoding), values)
         if result.status != ExecStatus.TUPLES_OK:
             if raw.closed:  # libpq reports a lost connection as a result without an error code

@@ -96,11 +96,11 @@ def follow(alias: str, primary: Primary) -> bool:
         return False
     for descriptor, watched in _sockets.copy().items():
         if watched.alias == alias and watched.address != primary.address:
-            _shut_down(descriptor, watched.inode)
+            shut_down(descriptor, watched.inode)
     return True
 
 
-def _shut_down(descriptor: int, inode: int) -> None:
+def shut_down(descriptor: int, inode: int) -> None:
     """Wake the thread that waits on this socket. Only that thread may close the connection.
 
     The thread could close the descriptor at any moment, so the check and the shutdown use a duplicate.

@@ -25,7 +25,7 @@ from psycopg.adapt import AdaptersMap
 from psycopg.pq import ExecStatus
 
 from django_dhara.compat import signature
-from django_dhara.database import commits, prepared
+from django_dhara.database import abort, commits, prepared
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
@@ -143,7 +143,7 @@ def _can_be_reset(session: _Session) -> bool:
 def _start_reset(session: _Session) -> bool:
     """Send the reset without waiting for the response, which is read by the run that takes the spare."""
     try:
-        session.raw.pgconn.send_query(session.reset)
+        session.raw.pgconn.send_query(session.reset + (abort.KEEP_WATCHING if abort.is_watched(session.raw) else b""))
     except psycopg.Error:  # the connection is broken, so the next run opens a new one
         return False
     return True

@@ -7,7 +7,9 @@ One run:
     context.py           the context that a function receives
     unstarted.py         detects a call that has not run the function's body
     backoff.py           the delay before a retry
-    interrupts.py        raises soft timeouts, timeouts and cancellations in a function
+    interrupts.py        raises soft timeouts and cancellations in a function; greenlets.py helps it
+    timeouts.py          ends a run that has exceeded its timeout
+    cutoff.py            ends the statements and transactions of a run that must stop
     isolation.py         cleans up between two runs
     forks.py             resets the signal handlers of a process that a function forks
     hangup.py            handles SIGHUP and a closed terminal

@@ -15,7 +15,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.urls import get_script_prefix, set_script_prefix
 
-from django_dhara.run import execution, interrupts, isolation, pace, stacks, sync_threads
+from django_dhara.run import cutoff, execution, isolation, pace, stacks, sync_threads
 from django_dhara.run.executors import (
     DoneCallback,
     Executor,
@@ -52,6 +52,7 @@ class AsyncExecutor(Executor):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: int | None = None
         self._tasks: dict[Run, asyncio.Task[None]] = {}
+        self._contexts: dict[Run, contextvars.Context] = {}
         self._last_tick = monotonic()
         self._loop_lock = threading.Lock()
         self._closed = False
@@ -87,6 +88,9 @@ class AsyncExecutor(Executor):
         """Raise CancelledError in the function."""
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._cancel, run)
+
+    def interrupt(self, run: Run) -> None:
+        self.stop(run)
 
     def _stack(self, run: Run) -> stacks.Frames:
         """Return the coroutine's stack, which shows where it is waiting or where it is blocking the event loop."""
@@ -168,14 +172,14 @@ class AsyncExecutor(Executor):
     def _start(self, run: Run) -> None:
         assert self._loop is not None
         thread = BorrowedThread()
-        task = self._loop.create_task(self._run(run, thread), context=self._context.copy())
+        self._contexts[run] = context = self._context.copy()
+        task = self._loop.create_task(self._run(run, thread), context=context)
         self._tasks[run] = task
         task.add_done_callback(partial(self._on_task_done, run, thread))
 
     def _cancel(self, run: Run) -> None:
         if run in self._tasks:
-            if run.abandoned:
-                interrupts.allow_cleanup_queries(run)
+            cutoff.allow_cleanup_queries(run, self._contexts[run])
             self._tasks[run].cancel()
 
     async def _run(self, run: Run, thread: BorrowedThread) -> None:
@@ -184,7 +188,7 @@ class AsyncExecutor(Executor):
         run.outcome = await result if isinstance(result, Coroutine) else result
 
     def _on_task_done(self, run: Run, thread: BorrowedThread, task: asyncio.Task[None]) -> None:
-        del self._tasks[run]
+        del self._tasks[run], self._contexts[run]
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if run.outcome is None:  # the asyncio task was canceled before it started
             run.outcome = execution.outcome_for_exception(run, error or asyncio.CancelledError())
@@ -219,7 +223,7 @@ async def call_coroutine(run: Run) -> Outcome:
 
 
 async def _call_with_thread(thread: BorrowedThread, run: Run) -> Outcome:
-    isolation.reset_decimal_context()
+    isolation.begin(run)
     # The public `executor` argument is only a fallback. Older releases of asgiref lack it, and it rejects the calls of
     # asyncio tasks that outlive the function.
     threads: Any = getattr(SyncToAsync, "context_to_thread_executor", None)

@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
 
-def get_retry_delay(run: Run, error: BaseException, described: Error) -> float | None:
+def get_retry_delay(run: Run, error: BaseException, described: Error, *, use_policy: bool = True) -> float | None:
     """Return the seconds until the next attempt, or None if the task should not be retried.
 
-    The task's own backoff policy takes precedence over the backend's. `described` is the storable form of
-    `error`.
+    The task's own backoff policy takes precedence over the backend's, unless `use_policy` is false. `described` is
+    the storable form of `error`.
     """
     if isinstance(error, Retry):
         return get_requested_delay(error)
     default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
-    task_policy = run.task.backoff if isinstance(run.task, Task) else None
+    task_policy = run.task.backoff if use_policy and isinstance(run.task, Task) else None
     if task_policy is None:
         return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
     task_result = build_run_result(

@@ -38,7 +38,7 @@ from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import announcements, child_gate, execution, hangup, interrupts, isolation, stacks
+from django_dhara.run import announcements, child_gate, cutoff, execution, hangup, interrupts, isolation, stacks
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run, Stop
@@ -136,12 +136,15 @@ class Child:
         self._canceler = interrupts.Canceler(lambda run: run is self._current)
         #: The asyncio task of the run, if its function is `async def`.
         self._coroutine: asyncio.Task[Any] | None = None
+        self._coroutine_context: contextvars.Context | None = None
         #: True while the main thread sends a message. An exception at that point would corrupt all later messages.
         self._is_sending = False
         #: The latest run state received from the parent. It may arrive while the function is still being imported.
-        self._run_state: tuple[bool, ...] = ()
+        self._run_state: tuple[Any, ...] = ()
         self._context = isolation.make_thread_context(contextvars.copy_context())
         self._process_state = _process_state()
+        #: An event loop that the project has started during its setup is meant to stay.
+        self._keeps_loop = asyncio._get_running_loop() is not None  # noqa: SLF001
 
     def serve(self) -> None:
         """Run functions until the parent closes the connection."""
@@ -178,7 +181,10 @@ class Child:
             run = Run(Claim(*claim), worker, backend, alias, options, self, lease_ends)
             report = self._context.copy().run(self._run, run)
             self._exit_if_forked()
-            has_token = claim is not claims[-1] and monotonic() < start_until and child_gate.take_token(self._gate)
+            if run.has_left_loop:
+                self._send("unusable")
+            may_go_on = claim is not claims[-1] and monotonic() < start_until and not run.has_left_loop
+            has_token = may_go_on and child_gate.take_token(self._gate)
             self._send("ended", *report, has_token, is_urgent=not has_token)
 
     def _reset_signal_handlers(self) -> None:
@@ -224,9 +230,10 @@ class Child:
         return report, run.settled, unknown_function_message, counters.ENQUEUED.take(), (run.started, monotonic())
 
     def _call(self, run: Run) -> Outcome:
-        isolation.reset_decimal_context()
+        isolation.begin(run)
         isolation.before_run()
         outcome = self._call_stoppable(run)
+        run.has_left_loop = not self._keeps_loop and isolation.leave_event_loop(run.claim.function)
         isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
         self._restore_process_state()
         return outcome
@@ -238,15 +245,20 @@ class Child:
             self._current = run
             if self._run_state:
                 self._apply_run_state(run, *self._run_state)
-            return asyncio.run(self._call_coroutine(run)) if run.is_async else execution.execute(run)
+            return self._run_event_loop(run) if run.is_async else execution.execute(run)
         except BaseException as error:
             return execution.outcome_for_exception(run, error)
         finally:
-            self._current = self._coroutine = None
+            self._current = self._coroutine = self._coroutine_context = None
+
+    def _run_event_loop(self, run: Run) -> Outcome:
+        self._coroutine_context = contextvars.copy_context()
+        with asyncio.Runner() as runner:
+            return runner.run(self._call_coroutine(run), context=self._coroutine_context)
 
     async def _call_coroutine(self, run: Run) -> Outcome:
         self._coroutine = asyncio.current_task()
-        if run.canceled:
+        if run.canceled or run.abandoned:
             raise CancelledError
         return await call_coroutine(run)
 
@@ -336,22 +348,44 @@ class Child:
             if self._current is not None:
                 self._apply_run_state(self._current, *values)
 
-    def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
+    def _apply_run_state(
+        self, run: Run, should_stop: bool, stopping: bool, at_risk: bool, cut_off_by: Stop | None = None
+    ) -> None:
         run.at_risk = at_risk
         if stopping:
             run.stop_reasons |= {Stop.DRAINING}
-        if should_stop and not run.canceled:
+        if cut_off_by is not None:
+            self._cut_off(run, cut_off_by)
+        elif should_stop and not run.canceled:
             run.stop_reasons |= {Stop.CANCELED}
-            if run.is_async:
-                self._cancel_coroutine()
-            else:
-                self._canceler.cancel(run)
+            self._cancel(run)
 
-    def _cancel_coroutine(self) -> None:
-        coroutine = self._coroutine
-        if coroutine is not None:  # if the coroutine has not started yet, it will check `run.canceled` itself
+    def _cut_off(self, run: Run, reason: Stop) -> None:
+        """Abort the run's database work, and confirm that to the parent. After a timeout, it then kills this child."""
+        if reason in run.stop_reasons:
+            return
+        is_cleaning_up = run.canceled or run.abandoned
+        run.stop_reasons |= {reason}
+        if reason is Stop.TIMED_OUT:
+            cutoff.cut_off(run, cutoff.Halt())
+        else:
+            cutoff.cut_off(run, CancelledError(), None if is_cleaning_up else self._cancel)
+        stacks.run_in_thread(partial(self._confirm_cutoff, run, reason))
+
+    def _confirm_cutoff(self, run: Run, reason: Stop) -> None:
+        cutoff.wait_until_aborted(run)
+        self._send("cut off", reason)
+
+    def _cancel(self, run: Run) -> None:
+        if not run.is_async:
+            self._canceler.cancel(run)
+        elif (coroutine := self._coroutine) is not None:  # before it has started, it checks the run itself
             with suppress(RuntimeError):  # the event loop has just been closed
-                coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
+                coroutine.get_loop().call_soon_threadsafe(self._cancel_coroutine, run, coroutine)
+
+    def _cancel_coroutine(self, run: Run, coroutine: asyncio.Task[Any]) -> None:
+        cutoff.allow_cleanup_queries(run, self._coroutine_context)
+        coroutine.cancel()
 
     def _format_current_stack(self) -> str:
         coroutine = self._coroutine

@@ -41,7 +41,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line
 from django_dhara.run import execution, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
-from django_dhara.run.state import Run
+from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, HandedBack, Outcome, State
 from django_dhara.tasks import discovery
 from django_dhara.telemetry import counters
@@ -52,6 +52,9 @@ TICK_SECONDS = 0.1
 BATCH_SECONDS = 0.1
 #: A function's stack is recorded this many seconds before its timeout.
 STACK_BEFORE_TIMEOUT_SECONDS = 0.3
+#: A child is killed if it has not confirmed within this many seconds that it has aborted a run's database work. The
+#: first applies if it is going to be killed anyway, and the second if its function may clean up.
+HALT_SECONDS, CONFIRM_SECONDS = 0.5, 1.5
 #: How long to wait for a process to exit after it has closed its connection.
 EXIT_WAIT_SECONDS = 5.0
 #: The parent gives up on a child that is not ready after this many seconds.
@@ -106,6 +109,8 @@ class ChildProcess:
         self._is_woken.register(self._connection.fileno(), 0)  # only reports that the child has closed the connection
         #: The number of runs that this child has started.
         self.tasks = 0
+        #: False if a function has damaged the child, which must then get no more runs.
+        self.is_usable = True
         #: The runs of the current batch that have neither ended nor been taken back. The first one has started.
         self._runs: deque[Run] = deque()
         #: Runs that `kill()` has taken back, and that have not been passed on yet.
@@ -121,8 +126,9 @@ class ChildProcess:
         self._stack_requests: list[stacks.AnswerCallback] = []
         self._sent_requests: dict[int, stacks.AnswerCallback] = {}
         self._request_number = 0
-        self._sent_state = (False, False, False)
-        self._kill_at = inf
+        self._sent_state: tuple[bool, bool, bool, Stop | None] = (False, False, False, None)
+        #: When the time is up for a canceled function's cleanup, and for the child's confirmation of a cutoff.
+        self._cleanup_ends = self._kill_at = inf
         self._has_requested_stack = False
 
     @property
@@ -178,6 +184,9 @@ class ChildProcess:
                 run = self._runs[0]
                 *report, has_next = self._wait_for_end(run, put_back)
                 outcome = _read_report(run, *report)
+                if self._sent_state[3] is not None:  # the programs of a run that was cut off end with it
+                    self._kill()
+                    self.is_usable = False
                 put_back(self._advance(has_next=has_next))
                 yield run, outcome
         except Exception as error:
@@ -210,7 +219,8 @@ class ChildProcess:
             self._connection.send(("primaries", self._sent_primaries))
 
     def _reset_state(self) -> None:
-        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), inf, False
+        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False, None), inf, False
+        self._cleanup_ends = inf
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs of the batch that the child has not started. Safe to call from any thread."""
@@ -301,18 +311,36 @@ class ChildProcess:
         return execution.outcome_for_exception(run, error)
 
     def _send_state(self, run: Run) -> None:
-        """Send changes of the run's state to the child. Kill the child if a canceled function does not stop in time."""
-        state = (run.canceled, run.stopping, run.at_risk)
+        """Send changes of the run's state to the child, and kill the child if its time is up.
+
+        The child is first asked to cancel its statements. Behind a pooler, the server would not notice its death.
+        """
+        state = (run.canceled, run.stopping, run.at_risk, reason := self._reason_to_cut_off(run))
         if state != self._sent_state:
             if state[0] and not self._sent_state[0]:
-                self._kill_at = monotonic() + run.options.cancel_seconds
+                self._cleanup_ends = monotonic() + run.options.cancel_seconds
+            if reason is not self._sent_state[3]:
+                self._kill_at = monotonic() + (HALT_SECONDS if reason is Stop.TIMED_OUT else CONFIRM_SECONDS)
             self._sent_state = state
             self._connection.send(("state", *state))
         self._send_primaries()
         self._request_stack_near_timeout(run)
         self._send_stack_requests()
-        if run.abandoned or monotonic() > self._kill_at:
+        if monotonic() > self._kill_at:
             self.kill(run)
+
+    def _reason_to_cut_off(self, run: Run) -> Stop | None:
+        if not (reasons := run.stop_reasons):
+            return None
+        if Stop.TIMED_OUT in reasons or monotonic() > self._cleanup_ends:
+            return Stop.TIMED_OUT
+        return next((reason for reason in (Stop.INTERRUPTED, Stop.LEASE_LOST) if reason in reasons), None)
+
+    def _on_cut_off(self, run: Run, reason: Stop) -> None:
+        if reason is Stop.TIMED_OUT:
+            self.kill(run)
+        elif reason is self._sent_state[3]:
+            self._kill_at = inf
 
     def _request_stack_near_timeout(self, run: Run) -> None:
         """Request the function's stack shortly before its timeout.
@@ -330,11 +358,17 @@ class ChildProcess:
             if values[:2] == (run.claim.id.int, run.claim.lease):  # a thread of an earlier run may still be logging
                 run.reporter.log(run, Line(*values[2:]))
         elif kind == "stack":
-            number, text = values
-            if callback := self._sent_requests.pop(number, None):
-                callback({"where": f"child process {self._process.pid}", "stack": text})
+            self._on_stack(*values)
         elif kind == "checkpoint":
             self._store_checkpoint(run, *values)
+        elif kind == "cut off":
+            self._on_cut_off(run, *values)
+        elif kind == "unusable":
+            self.is_usable = False
+
+    def _on_stack(self, number: int, text: str) -> None:
+        if callback := self._sent_requests.pop(number, None):
+            callback({"where": f"child process {self._process.pid}", "stack": text})
 
     def _store_checkpoint(self, run: Run, number: int, text: str) -> None:
         try:

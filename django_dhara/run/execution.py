@@ -7,13 +7,17 @@ stored, so no exception reaches the thread that executes the run.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
+import signal
 from asyncio import CancelledError
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from functools import partial
+from subprocess import CalledProcessError
+from time import sleep
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -40,6 +44,7 @@ from django_dhara.errors import (
     TaskInterrupted,
     TaskTimeout,
     UnknownFunction,
+    exception_chain,
 )
 from django_dhara.flows import inputs
 from django_dhara.lifecycle import Ending
@@ -83,6 +88,9 @@ Ended = TypeVar("Ended")
 #: If a task's function does not exist in this process, the task is delayed by this many seconds. A worker with newer
 #: code may have the function.
 UNKNOWN_DELAY_SECONDS = 15.0
+
+#: The return codes of a program that a stop signal has ended, as Python and as a shell report them.
+_STOP_CODES = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 
 _COMPLETED_WITH_NONE = Completed("null")
 _DELETED_BY_STEP = (
@@ -169,6 +177,8 @@ def _execute(run: Run) -> Outcome:
         call = _execute_atomic if run.is_atomic else _execute_plain
         return _execute_with_hooks(run, call) if run.options.hooks else call(run)
     except BaseException as error:
+        for seconds in _pauses_until_drain(run, error):
+            sleep(seconds)
         return outcome_for_exception(run, error)
 
 
@@ -254,6 +264,8 @@ async def _aexecute(run: Run) -> Outcome:
         await _aclose_steps(run)
     except BaseException as error:
         _close_steps(run)
+        for seconds in _pauses_until_drain(run, error):
+            await asyncio.sleep(seconds)
         return outcome_for_exception(run, error)
     return complete(run, value)
 
@@ -393,7 +405,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, Snooze):
         checkpoints.warn_if_all_rolled_back(run)
         return Snoozed(backoff.get_requested_delay(error))
-    if isinstance(error, CancelledError) and run.abandoned:
+    if (isinstance(error, CancelledError) and run.abandoned) or (run.stopping and _is_stopped_program(error)):
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
         error = run.exception = TaskCanceled(path.STOPPED)
@@ -406,6 +418,19 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if delay is None and run.task and issubclass(type(error), getattr(run.task.func, "dhara_expected_errors", ())):
         error_info = replace(error_info, fingerprint=EXPECTED + error_info.fingerprint)
     return Discarded(error_info) if delay is None else Failed(error_info, delay)
+
+
+def _is_stopped_program(error: BaseException) -> bool:
+    """Whether the function has failed because a stop signal, which some hosts send to every process, hit a program."""
+    codes = (each.returncode for each in exception_chain(error) if isinstance(each, CalledProcessError))
+    return not isinstance(error, DharaError) and any(code in _STOP_CODES for code in codes)
+
+
+def _pauses_until_drain(run: Run, error: BaseException) -> Iterator[float]:
+    """Yield pauses of up to a second in total, since a program can end before the worker has handled its own signal."""
+    for _ in range(50 if _is_stopped_program(error) else 0):
+        if not run.stop_reasons:
+            yield 0.02
 
 
 def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Outcome | None:
@@ -429,20 +454,21 @@ def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Ou
     return None
 
 
-def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, TaskTimeout]:
+def time_out(run: Run, place: TracebackType | None = None, *, use_policy: bool = True) -> tuple[Outcome, TaskTimeout]:
     """Return the outcome of a run that exceeded its timeout, and the exception that describes it.
 
     Do not call this on the control loop, because it calls the task's backoff policy and reads source files.
 
     Args:
         place: a traceback that shows where the function was at the timeout.
+        use_policy: if false, the backend's backoff is used instead of the task's.
     """
     error = TaskTimeout(f"the task did not finish within {run.timeout:g} s").with_traceback(place)
     error_info = describe(run, error)
     if run.seen:
         stack = payload.clean_text(TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
         error_info = replace(error_info, traceback=stack + error_info.traceback)
-    delay = backoff.get_retry_delay(run, error, error_info)
+    delay = backoff.get_retry_delay(run, error, error_info, use_policy=use_policy)
     return (Discarded(error_info) if delay is None else TimedOut(error_info, delay)), error
 
 

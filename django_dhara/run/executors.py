@@ -18,7 +18,7 @@ from types import TracebackType
 
 from django.urls import get_script_prefix, set_script_prefix
 
-from django_dhara.run import execution, isolation, stacks
+from django_dhara.run import cutoff, execution, interrupts, isolation, stacks
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
@@ -67,11 +67,17 @@ class Executor:
         raise NotImplementedError
 
     def replace(self, run: Run) -> bool:
-        """Free the slot of a run that has timed out. Return whether its function has been stopped."""
+        """Free the slot of a run that has timed out. Return whether its function is certain to stop."""
         raise NotImplementedError
 
     def stop(self, run: Run) -> None:
         """Stop the function if possible. Called when the worker abandons the run at shutdown."""
+
+    def interrupt(self, run: Run) -> None:
+        """Raise CancelledError in the function at the end of a drain, and let it clean up."""
+
+    def wait_until_stopped(self, run: Run) -> None:
+        """Wait for the end of a function if `replace()` has promised to stop it. Never called on the control loop."""
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs that have not started."""
@@ -202,6 +208,9 @@ class ThreadExecutor(PlainExecutor):
         self._start_thread()
         return False
 
+    def interrupt(self, run: Run) -> None:
+        stacks.run_in_thread(partial(interrupts.interrupt_thread, run, cutoff.CLEANUP_SECONDS))
+
     def _start_thread(self) -> None:
         start_thread("dhara-run", self._serve, self._fail)
 
@@ -229,6 +238,10 @@ class ThreadExecutor(PlainExecutor):
             context.copy().run(self._process_run, run, self._call)
             if run.abandoned:
                 return False
+            if run.has_left_loop:
+                self._start_thread()
+                self._wake_one()
+                return False
             if self.are_brief and len(self._active) > BRIEF_THREADS:
                 self._wake_one()
                 break
@@ -254,10 +267,13 @@ class ThreadExecutor(PlainExecutor):
 
 
 def _call_on_this_thread(run: Run) -> Outcome:
-    isolation.reset_decimal_context()
+    isolation.begin(run)
     isolation.before_run()
     outcome = execution.execute(run)
+    if run.stop_reasons:
+        interrupts.stop_interrupting(run)
     run.ended = monotonic()
+    run.has_left_loop = isolation.leave_event_loop(run.claim.function)
     isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
     return outcome
 

@@ -3,9 +3,7 @@
 - A soft timeout raises `SoftTimeout` once, so that the function can save its work. In a coroutine, it is raised at the
   current `await`. On the main thread, where a child process runs its functions, it is raised by a signal handler,
   which also interrupts blocking calls. On other threads it is raised the next time they run Python code.
-- A timeout cannot stop a thread. So that the thread does not write while the task's next attempt runs, its next query
-  or commit through Django raises `TaskTimeout`, which rolls back its transaction. The exception is raised only once,
-  so that the function can still run cleanup queries.
+- The end of a drain raises `CancelledError` on a thread, in the same way.
 - A cancellation raises `CancelledError` in a child process, in such a way that its connections stay usable.
 """
 
@@ -26,11 +24,8 @@ from typing import TYPE_CHECKING, Any
 
 from psycopg import Cursor, ServerCursor
 
-from django_dhara.database import commits
-from django_dhara.errors import SoftTimeout, TaskTimeout
-from django_dhara.run import stacks
-from django_dhara.signals import current_run
-from django_dhara.states import Outcome, TimedOut
+from django_dhara.errors import SoftTimeout
+from django_dhara.run import greenlets, stacks
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -50,6 +45,8 @@ _UNINTERRUPTIBLE = (
     "django.db.transaction",
     "django_dhara.logs",
     "django_dhara.run.context",
+    "django_dhara.run.cutoff",
+    "django_dhara.run.isolation",
     "importlib",
     "logging",
 )
@@ -78,14 +75,15 @@ def call_with_soft_timeout(seconds: float, function: Callable[[], Any]) -> Any:
     thread = threading.current_thread()
     handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
     try:
-        try:
-            _set_alarm(seconds)
-            return function()
-        finally:
-            # If the watcher thread has scheduled a SoftTimeout, it has been raised by now and cannot affect the next
-            # run.
-            with _lock:
-                _alarms.pop(threading.get_ident(), None)
+        with greenlets.on_resume(_raise_if_safe):
+            try:
+                _set_alarm(seconds)
+                return function()
+            finally:
+                # If the watcher thread has scheduled a SoftTimeout, it has been raised by now and cannot affect the
+                # next run.
+                with _lock:
+                    _alarms.pop(threading.get_ident(), None)
     finally:
         if handler is not None:
             signal.signal(signal.SIGUSR1, handler)
@@ -176,12 +174,21 @@ def _interrupt_thread(thread: int) -> None:
     if thread == threading.main_thread().ident:
         signal.pthread_kill(thread, signal.SIGUSR1)
     elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None) is not None:  # noqa: SLF001
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))
+        _raise_on_thread(thread, SoftTimeout)
+
+
+def _raise_on_thread(thread: int, exception: type[BaseException]) -> None:
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(exception))
 
 
 def _on_signal(number: int, frame: FrameType | None) -> None:
-    if _can_raise_in(frame):
-        raise_if_due()
+    _raise_if_safe(greenlets.function_frame(frame))
+
+
+def _raise_if_safe(frame: FrameType | None) -> None:
+    thread = threading.get_ident()
+    if _is_due(thread) and _can_raise_in(frame) and not would_be_swallowed() and _alarms.pop(thread, None) is not None:
+        greenlets.raise_in_function(SoftTimeout)
 
 
 def _can_raise_in(frame: FrameType | None) -> bool:
@@ -189,6 +196,8 @@ def _can_raise_in(frame: FrameType | None) -> bool:
     for depth, (stack_frame, _) in enumerate(walk_stack(frame) if frame else ()):
         if stack_frame.f_globals is globals():
             return stack_frame.f_code is call_with_soft_timeout.__code__ and depth > 0
+        if _is_in_package(stack_frame, "django_dhara.run.execution") and stack_frame.f_code.co_name == "_call":
+            return True
         if _is_in_package(stack_frame, *_UNINTERRUPTIBLE) or stack_frame.f_code.co_name in _CALLBACKS:
             break
     return False
@@ -250,45 +259,25 @@ class _TimedCoroutine:
         return has_expired and not self._task.uncancel()
 
 
-# ------------------------------------------------------------------------------------------------------------- timeouts
+# -------------------------------------------------------------------------------------------------------- interruptions
 
 
-def supersede_if_retried(run: Run, outcome: Outcome | None) -> None:
-    """Mark a timed-out run as superseded if another attempt will follow. Call this before settling the outcome.
+def interrupt_thread(run: Run, seconds: float) -> None:
+    """Raise CancelledError in a function on a thread. Wait up to `seconds` for a place where that does no harm."""
+    thread, deadline = run.thread or 0, monotonic() + seconds
+    while run.ended is None and not run.was_stopped and monotonic() < deadline:
+        with _lock:
+            if _can_raise_in(sys._current_frames().get(thread)) and not run.was_stopped:  # noqa: SLF001
+                run.was_stopped = True
+                _alarms.pop(thread, None)
+                _raise_on_thread(thread, CancelledError)
+        sleep(CHECK_SECONDS)
 
-    If this was the last attempt, the run is not marked, and is allowed to finish its work. A run that has lost its
-    lease has no outcome, and is always marked.
-    """
-    has_attempts = run.claim.failures + 1 < run.claim.max_attempts
-    run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)
 
-
-def allow_cleanup_queries(run: Run) -> None:
-    """Let a canceled `async def` function run queries while it cleans up. Call this before canceling the function.
-
-    The function gets a CancelledError, so only a `sync_to_async` call that is already running needs to be stopped.
-    Later calls belong to the function's cleanup. All of them run on one thread, in the order they were submitted.
-    """
-    if run.sync_context is None:
+def stop_interrupting(run: Run) -> None:
+    """Call this when the function has ended. If `interrupt_thread` has scheduled an exception, it is raised by now."""
+    with _lock:
         run.was_stopped = True
-    else:
-        run.sync_context.submit(setattr, run, "was_stopped", True)
-
-
-def raise_if_superseded() -> None:
-    """Raise TaskTimeout, once, if the current run has timed out and will be retried. Call this before each query."""
-    run = current_run.get()
-    if run is not None and run.is_superseded and not run.was_stopped and not would_be_swallowed():
-        run.was_stopped = True
-        raise TaskTimeout(f"the run has exceeded its timeout of {run.timeout:g} s, and the task will be retried")
-
-
-def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
-    """Wrap `commit()` with the same check as queries, because commits do not pass through execute wrappers."""
-    if not connection.in_atomic_block:
-        with commits.rollback_on_error(connection):
-            raise_if_superseded()
-    commit()
 
 
 # -------------------------------------------------------------------------------------------------------- cancellations
@@ -330,8 +319,9 @@ class Canceler:
 
     def raise_if_canceled(self, exception: type[CancelledError] = CancelledError) -> None:
         run, self._run = self._run, None
-        if run is not None and self._is_running(run):
-            raise exception
+        if run is not None and self._is_running(run) and not run.was_stopped:
+            run.was_stopped = True
+            greenlets.raise_in_function(exception)
 
 
 class QueryInterrupted(CancelledError, KeyboardInterrupt):

@@ -3,34 +3,43 @@
 Django's own `close_old_connections()` does not undo an open transaction, disabled autocommit or a `SET search_path`,
 and does not notice a dead socket. Language, time zone and context variables need no reset, because each run has a
 context of its own (see `executors.py`). Only the decimal context has to be reset.
+
+Functions also use *helper threads*, such as those of `asyncio.to_thread()`, on which the worker runs no code between
+two runs. Their connections are checked when another run begins to use them, and closed when their thread ends.
 """
 
 from __future__ import annotations
 
+import asyncio
 import decimal
+import os
 import re
 import select
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import cache, lru_cache, partial, wraps
+from time import monotonic
 from typing import Any
 
 from django.core.cache import caches
-from django.db import connections
+from django.db import DataError, Error, IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 from django.urls import get_script_prefix, set_script_prefix
 from psycopg import Connection as PsycopgConnection
 from psycopg import Error as PsycopgError
+from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
-from django_dhara.database import commits, failover, spare_connections
-from django_dhara.run import interrupts
+from django_dhara.database import abort, commits, failover, spare_connections
+from django_dhara.run import cutoff, interrupts
+from django_dhara.run.state import Run
 from django_dhara.signals import current_run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
@@ -55,6 +64,7 @@ _ALTERS_SESSION = re.compile(
 )
 #: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.
 _SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)
+_SAVEPOINTS = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 #: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
 _cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
 
@@ -65,9 +75,15 @@ class _ThreadState(threading.local):
     connected = False
     #: True while a connection is released after a run, or by `close_old_connections()`.
     is_routine = False
+    #: Python deletes this object when the thread ends.
+    lifetime: threading.Event | None = None
 
 
 _thread_state = _ThreadState()
+#: When a connection to each database has last turned out to be lost or read-only. Older ones are probably no better.
+_stale_before: dict[str, float] = {}
+#: When the latest run began.
+_last_start = 0.0
 _watching = False
 #: Each run gets a copy of this.
 _decimal_context = decimal.DefaultContext
@@ -86,6 +102,7 @@ def watch_connections() -> None:
         connections.create_connection = lambda alias: _try_primary_first(create(alias))  # type: ignore[method-assign]
         for connection in connections.all(initialized_only=True):
             _try_primary_first(connection)
+    cutoff.follow_into_thread_pools()
     _watch_cursors()
     _watching = True
 
@@ -100,8 +117,12 @@ def _watch_cursors() -> None:
     @wraps(callproc)
     def mark_and_call(self: Any, *args: Any, **kwargs: Any) -> Any:
         self.db.dhara_altered = True
-        return callproc(self, *args, **kwargs)
+        return _inspect_query(lambda *_: callproc(self, *args, **kwargs), "", None, False, {"connection": self.db})
 
+    def get_copy(self: Any) -> Any:
+        return _inspect_query(lambda *_: self.cursor.copy, "", None, False, {"connection": self.db})
+
+    CursorWrapper.copy = property(get_copy)  # type: ignore[attr-defined]
     CursorWrapper.callproc = mark_and_call  # type: ignore[method-assign]
 
 
@@ -123,7 +144,7 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
 def _warn_if_transaction_ended(connection: BaseDatabaseWrapper) -> None:
     """Django does not notice a COMMIT or ROLLBACK in raw SQL, and goes on in a new transaction."""
     raw, run = _session(connection), current_run.get()
-    if run is not None and raw is not None and raw.pgconn.transaction_status == TransactionStatus.IDLE:
+    if run and not run.cutoff and raw is not None and raw.pgconn.transaction_status == TransactionStatus.IDLE:
         function = run.claim.function
         log_lines.TRANSACTION_ENDED.log_throttled(function, function=function, database=connection.alias)
 
@@ -145,20 +166,80 @@ def _sort_hosts(connection: BaseDatabaseWrapper, get_parameters: Callable[[], di
     return failover.sort_hosts(get_parameters())
 
 
-def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+def _watch_connection(connection: Any, **kwargs: Any) -> None:
     _thread_state.connected = True
-    connection.dhara_altered = connection.dhara_has_path = False  # type: ignore[attr-defined]
-    connection.dhara_fresh = _client_side_state(connection)  # type: ignore[attr-defined]
+    connection.dhara_altered = connection.dhara_has_path = False
+    connection.dhara_opened_at = connection.dhara_checked_at = monotonic()
+    connection.dhara_fresh, connection.dhara_failed_at = _client_side_state(connection), None
     if _inspect_query not in connection.execute_wrappers:
         # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
         # wrapper when it exits.
         connection.execute_wrappers.insert(0, _inspect_query)
-    if (raw := _session(connection)) is not None:
-        failover.watch(connection.alias, raw)
-    commits.intercept(connection, "commit", interrupts.guard_commit)
     if connection.settings_dict["OPTIONS"].get("pool"):
         commits.intercept(connection, "close", _close_pooled)
         commits.intercept(connection, "close_if_unusable_or_obsolete", _close_routinely)
+    if not hasattr(connection, "dhara_usage"):
+        commits.intercept(connection, "ensure_connection", _take_over)
+        _thread_state.lifetime = lifetime = _thread_state.lifetime or threading.Event()
+        weakref.finalize(lifetime, _close_left_behind, weakref.ref(connection), os.getpid()).atexit = False
+    cutoff.track(connection)
+    if (raw := _session(connection)) is not None:
+        failover.watch(connection.alias, raw)
+        abort.watch_client(connection.alias, raw)
+
+
+def _close_left_behind(reference: Callable[[], Any], pid: int) -> None:
+    """Close a connection whose thread is ending. A fork drops threads too, but the parent still uses their sockets."""
+    connection = reference()
+    if connection is None or connection.connection is None or os.getpid() != pid or connection.allow_thread_sharing:
+        return
+    _detach(connection)
+    try:
+        if connection.dhara_failed_at or _describe_leftover_state(connection):
+            _force_close(connection)
+        _close_routinely(connection, connection.close)
+    except Exception:
+        _discard(connection)
+
+
+def _take_over(connection: Any, ensure_connection: Callable[[], None]) -> None:
+    """Wrap the method with which Django begins each query and transaction, to notice when another run does so."""
+    run, previous = cutoff.active_run.get(), connection.dhara_usage.run
+    # A thread that has not inherited a run's context is checked once whenever a run has begun.
+    if run is not previous or (run is None and connection.dhara_checked_at < _last_start):
+        connection.dhara_checked_at = monotonic()
+        is_aborted = previous is not None and previous.cutoff is not None
+        _detach(connection)
+        if connection.connection is not None and _must_replace(connection, is_aborted=is_aborted):
+            _force_close(connection)
+        connection.dhara_usage.pass_to(run)
+    ensure_connection()
+
+
+def _must_replace(connection: Any, *, is_aborted: bool) -> bool:
+    """Whether a connection on a helper thread is of no more use.
+
+    Several runs may take turns on that thread, so a transaction or a changed session is never dropped without an error.
+    """
+    if connection.allow_thread_sharing:
+        return False
+    if connection.in_atomic_block or connection.autocommit != connection.settings_dict["AUTOCOMMIT"]:
+        return is_aborted and cutoff.active_run.get() is not None
+    if connection.dhara_altered or connection.dhara_has_path or not connection.autocommit:
+        return (
+            connection.dhara_failed_at is not None
+            and _is_stale(connection)
+            and connection.dhara_failed_at < _last_start
+        )
+    if _describe_leftover_state(connection):
+        return is_aborted
+    return _is_dead(connection) or _is_stale(connection)
+
+
+def _detach(connection: Any) -> None:
+    """End the run's use of the connection. Do this before its session is closed or passed on."""
+    if (usage := getattr(connection, "dhara_usage", None)) is not None and usage.run is not None:
+        usage.pass_to(None)
 
 
 def _close_pooled(connection: Any, close: Callable[[], None]) -> None:
@@ -179,13 +260,40 @@ def _close_routinely(connection: Any, close: Callable[[], None]) -> None:
 
 
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    text = _text_of(sql)
-    if text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the run's time is up
+    text, connection = _text_of(sql), context["connection"]
+    usage: cutoff.Usage = getattr(connection, "dhara_usage", None) or cutoff.Usage(connection)
+    try:
+        usage.before_statement()
+        if text.startswith(_SAVEPOINTS):  # `atomic()` must be able to clean up
+            if usage.is_rolled_back:
+                return None
+        elif not text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the time is up
+            cutoff.raise_if_cut_off()
+            interrupts.raise_if_due()
         return execute(sql, params, many, context)
-    if "SAVEPOINT" not in text:  # skip the check for savepoint statements, because `atomic()` must be able to clean up
-        interrupts.raise_if_superseded()
-        interrupts.raise_if_due()
-    return execute(sql, params, many, context)
+    except (DataError, IntegrityError):
+        raise
+    except Error as error:
+        usage.explain_failure(error)
+        _record_error(connection, error)
+        raise
+    finally:
+        usage.is_querying = False
+
+
+def _record_error(connection: Any, error: Exception) -> None:
+    """Have the connection replaced before the next run. If its server is to blame, replace the others too."""
+    connection.dhara_failed_at = monotonic()
+    is_lost = connection.vendor == "postgresql" and _session(connection) is None
+    if (is_lost or isinstance(error.__cause__, ReadOnlySqlTransaction)) and not _is_stale(connection):
+        _stale_before[connection.alias] = monotonic()
+        spare_connections.close_all()
+        if drain := getattr(getattr(connection, "pool", None), "drain", None):  # since psycopg_pool 3.3
+            drain()
+
+
+def _is_stale(connection: Any) -> bool:
+    return getattr(connection, "dhara_opened_at", 0.0) < _stale_before.get(connection.alias, 0.0)
 
 
 def make_thread_context(inherited: Context) -> Context:
@@ -223,6 +331,27 @@ def reset_decimal_context() -> None:
     decimal.setcontext(_decimal_context.copy())
 
 
+def begin(run: Run) -> None:
+    """Record that this context, and the connections that it will use, belong to the run."""
+    global _last_start
+    _last_start = monotonic()
+    cutoff.active_run.set(run)
+    reset_decimal_context()
+
+
+def leave_event_loop(function: str) -> bool:
+    """Return whether `function` has left an event loop running on this thread, under which Django refuses queries.
+
+    If so, the loop is hidden, so that the thread's connections can be closed. A project that has turned Django's check
+    off keeps such a loop on purpose.
+    """
+    if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):  # noqa: SLF001
+        return False
+    asyncio._set_running_loop(None)  # noqa: SLF001
+    log_lines.LOOP_LEFT.log_throttled(function, function=function)
+    return True
+
+
 def before_run() -> None:
     """Drop this thread's connections that broke while idle, so that the function's first query does not fail."""
     if _watching and not _thread_state.connected:
@@ -230,7 +359,7 @@ def before_run() -> None:
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()  # `reset_queries()` would look the connections up again, which is slow
         try:
-            if _is_dead(connection):
+            if _is_dead(connection) or (_is_stale(connection) and _session(connection)):
                 _force_close(connection)
             connection.close_if_unusable_or_obsolete()
         except Exception:
@@ -251,6 +380,7 @@ def after_run(function: str, *, reuse: bool = False) -> None:
             if reuse and connection.connection is not None and connection.settings_dict["CONN_MAX_AGE"] == 0:
                 _close_routinely(connection, partial(spare_connections.keep, connection))
             connection.close_if_unusable_or_obsolete()
+            _detach(connection)  # that check counts as a use
         except Exception:
             _discard(connection)
 
@@ -269,6 +399,7 @@ def release_all(function: str, *, reuse: bool) -> None:
 
 
 def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:
+    _detach(connection)
     leftover_state = _describe_leftover_state(connection)
     if leftover_state:
         log_lines.CONNECTION_LEFT.log_throttled(
@@ -277,7 +408,8 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: 
             what=leftover_state,
             database=connection.alias,
         )
-    if leftover_state or _is_altered(connection):
+    has_failed = (getattr(connection, "dhara_failed_at", None) or _is_stale(connection)) and _session(connection)
+    if leftover_state or has_failed or _is_altered(connection):
         _force_close(connection)
     elif getattr(connection, "dhara_has_path", False) and _session(connection) is not None:
         if reuse:
@@ -344,6 +476,7 @@ def _force_close(connection: BaseDatabaseWrapper) -> None:
 
     A pooled connection is closed before it is returned to the pool.
     """
+    _detach(connection)
     connection.in_atomic_block = connection.needs_rollback = connection.closed_in_transaction = False
     connection.savepoint_ids.clear()
     connection.atomic_blocks.clear()

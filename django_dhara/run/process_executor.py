@@ -30,7 +30,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.run import execution, isolation, stacks
-from django_dhara.run.child_process import ChildProcess
+from django_dhara.run.child_process import HALT_SECONDS, ChildProcess
 from django_dhara.run.executors import (
     DoneCallback,
     FailCallback,
@@ -143,7 +143,7 @@ class ProcessExecutor(PlainExecutor):
         return [run for child in list(self._children) for run in child.take_back()] + super().take_back()
 
     def replace(self, run: Run) -> bool:
-        """Kill the child whose function has timed out, so that a new child replaces it.
+        """Leave a timed-out run to the thread that serves its child, which kills the child and starts a new one.
 
         A function is first imported in the worker's own process. If the run times out during that import, its thread is
         abandoned and replaced instead.
@@ -153,8 +153,14 @@ class ProcessExecutor(PlainExecutor):
                 self._abandoned_imports.add(run)
                 self._start_thread(is_extra=is_extra)
                 return False
-        self.stop(run)
         return True
+
+    def wait_until_stopped(self, run: Run) -> None:
+        """Kill the child if its own thread does not, for example because that thread is storing a checkpoint."""
+        deadline = monotonic() + HALT_SECONDS
+        while run.outcome is None and monotonic() < deadline:
+            sleep(0.01)
+        self.stop(run)
 
     def stop(self, run: Run) -> None:
         """Kill the child that is executing the run."""
@@ -222,7 +228,7 @@ class ProcessExecutor(PlainExecutor):
             self._wakeups.put(True)
 
     def _can_take_run(self, child: ChildProcess) -> bool:
-        if not child.is_alive or 0 < self._max_tasks <= child.tasks:
+        if not (child.is_alive and child.is_usable) or 0 < self._max_tasks <= child.tasks:
             return False
         # A new child always gets one run. Otherwise, a limit below its initial size would keep all tasks from starting.
         return not (self._is_too_large and child.tasks and self._is_too_large(child.pid))

@@ -21,6 +21,7 @@ from django_dhara.steps.records import Attempt
 from django_dhara.tasks import Task, registry
 
 if TYPE_CHECKING:
+    from django_dhara.run.cutoff import Usage
     from django_dhara.steps.running.steps import Steps
 
 
@@ -120,9 +121,13 @@ class Run:
     stop_reasons: frozenset[Stop] = frozenset()
     #: True if the database is unreachable, which means that the lease may expire even though this worker is alive.
     at_risk: bool = False
-    #: True if the run has exceeded its timeout and the task will be retried.
-    is_superseded: bool = False
-    #: True once an exception has been raised in the function to stop a superseded run; see `interrupts.py`.
+    #: If the run has been cut off, the error that its queries raise; see `cutoff.py`.
+    cutoff: BaseException | None = None
+    #: The database connections that the function is using, on any thread.
+    usages: set[Usage] = field(default_factory=set, kw_only=True)
+    #: True if the function has left an event loop running, so that its thread or child must be replaced.
+    has_left_loop: bool = field(default=False, kw_only=True)
+    #: True once an exception has been raised in the function to stop it. A second one would cut its cleanup short.
     was_stopped: bool = False
     #: While an `async def` function runs: the `BorrowedThread` for its `sync_to_async` calls.
     sync_context: Any = None

@@ -266,6 +266,17 @@ TRANSACTION_ENDED = _worker_event(
 CONNECTION_STUCK = _worker_event(
     "connection.not_closed", ERROR, "Connection '%(database)s' could not be closed and was discarded"
 )
+ABORT_FAILED = _worker_event(
+    "connection.not_aborted",
+    WARNING,
+    "Could not cancel or roll back the work of task %(task_id)s (%(function)s) on '%(database)s': %(reason)s",
+)
+LOOP_LEFT = _worker_event(
+    "run.loop_left",
+    WARNING,
+    "%(function)s left an event loop running, so its thread or child process is replaced. Stop whatever it starts, "
+    "for example in a `with` block",
+)
 RESET_FAILED = _worker_event(
     "connection.not_reset", WARNING, "Could not reset a session of '%(database)s', so it was closed: %(reason)s"
 )
@@ -372,6 +383,11 @@ WORKER_DRAINS = _worker_event(
     INFO,
     "Worker %(worker)s is draining: %(running)d running task(s) have %(seconds)g s to finish; a second signal "
     "interrupts them immediately",
+)
+CLEANUP_CUT_SHORT = _worker_event(
+    "run.cleanup_unfinished",
+    WARNING,
+    "Task %(task_id)s (%(function)s) did not end after it was interrupted, so its `finally` blocks may not have run",
 )
 WORKER_RELEASES = _worker_event(
     "worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running task(s)"

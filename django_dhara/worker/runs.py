@@ -6,22 +6,23 @@ control loop. A thread whose function has ended appends the run to a queue, and 
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from functools import partial
 from time import monotonic
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.conf import Options
+from django_dhara.errors import LeaseLost, TaskTimeout
 from django_dhara.lifecycle import Claim, Ending
-from django_dhara.run import execution, interrupts, stacks
+from django_dhara.run import cutoff, execution, stacks, timeouts
 from django_dhara.run.announcements import HeldException
 from django_dhara.run.state import Reporter, Run, Stop
 from django_dhara.states import HandedBack, Outcome
-from django_dhara.tasks import Task
+from django_dhara.telemetry import log_lines
 from django_dhara.worker.claim.prefetch import Demand, Load, UnknownFunctions
 from django_dhara.worker.control.waker import Waker
 from django_dhara.worker.dispatcher import Dispatcher
@@ -151,13 +152,13 @@ class ClaimedRuns:
         self._lease_backup.record_iteration()
         while self._inbox:
             run, expected_phase, outcome, exception = self._inbox.popleft()
-            phase = self.phase_of(run)
+            phase, is_interrupted = self.phase_of(run), Stop.INTERRUPTED in run.stop_reasons
             if expected_phase is Phase.ACTIVE:
                 self._unstopped.pop(run, None)
             if exception is not None:
-                self._keep_exception(run, exception, is_needed=phase is expected_phase)
+                self._keep_exception(run, exception, is_needed=phase is expected_phase and not is_interrupted)
             if outcome is not None and phase in (expected_phase, Phase.LOST):
-                self._end(run, outcome)
+                self._end(run, _interruption(run) if is_interrupted else outcome)
         self.dispatcher.share_estimates()
 
     def _keep_exception(self, run: Run, exception: HeldException, *, is_needed: bool) -> None:
@@ -217,14 +218,16 @@ class ClaimedRuns:
         run.lease_ends, run.at_risk = lease_ends, False
 
     def lose(self, run: Run) -> None:
-        """active or overdue -> lost; otherwise -> done. The function is asked to stop, as after a cancellation.
+        """active or overdue -> lost; otherwise -> done. The run is cut off, and its function is asked to stop.
 
         `Leases` calls this when a renewal is refused. It leaves ENDED runs to the `Settler`.
         """
         self._move(run, Phase.LOST if self.phase_of(run) in (Phase.ACTIVE, Phase.OVERDUE) else Phase.DONE)
         run.stop_reasons |= {Stop.LEASE_LOST}
         self.endings.pop(run, None)
-        self.dispatcher.cancel(run)
+        if run.cutoff is None:
+            error = LeaseLost(f"this run of task {run.claim.id} has lost its lease, and must stop")
+            cutoff.cut_off(run, error, self.dispatcher.cancel)
 
     def check(self, now: float) -> None:
         """Check for timeouts, and hand back the tasks that have waited too long to start."""
@@ -241,21 +244,17 @@ class ClaimedRuns:
         """active -> overdue; lost -> done. A child is killed, a coroutine is canceled, and a thread is replaced."""
         run.stop_reasons |= {Stop.TIMED_OUT}
         executor = self.dispatcher.executor_of(run)
-        build_outcome = partial(self._build_timeout_outcome, run, executor.get_traceback(run))
+        place = executor.get_traceback(run)
         is_stopped = executor.replace(run)
         if not is_stopped:
             self._unstopped[run] = monotonic() + (CANCEL_GRACE_SECONDS if run.is_async else 0.0)
         self._move(run, Phase.DONE if run.lost else Phase.OVERDUE)
         if run.lost:
-            interrupts.supersede_if_retried(run, None)
-        elif isinstance(run.task, Task) and run.task.backoff is not None:
-            self.run_on_signal_thread(build_outcome)  # a custom backoff runs user code
+            executor.stop(run)
         else:
-            stacks.run_in_thread(build_outcome)
+            stacks.run_in_thread(partial(timeouts.end_run, run, executor, place, partial(self._on_timed_out, run)))
 
-    def _build_timeout_outcome(self, run: Run, traceback: TracebackType | None) -> None:
-        outcome, error = execution.time_out(run, traceback)
-        interrupts.supersede_if_retried(run, outcome)
+    def _on_timed_out(self, run: Run, outcome: Outcome, error: TaskTimeout) -> None:
         self._inbox.append((run, Phase.OVERDUE, outcome, HeldException(error)))
         self._waker.wake()
 
@@ -284,14 +283,30 @@ class ClaimedRuns:
         for run in self._in_phase(*WITH_SLOT):
             run.stop_reasons |= {Stop.DRAINING}
 
-    def release(self) -> None:
-        """End all runs. Running functions are interrupted, and any outcome they return later is ignored."""
+    def interrupt(self) -> None:
+        """Cut off all runs, and raise CancelledError in their functions.
+
+        A run keeps its phase and its lease while its function cleans up, so that its task cannot start elsewhere.
+        """
         self.collect_ended_runs()
         self.drain()
+        for run in self._in_phase(Phase.ACTIVE, Phase.LOST):
+            if run.abandoned:
+                continue
+            run.stop_reasons |= {Stop.INTERRUPTED}  # before `started` is read; see `executors.try_mark_started`
+            if run.started is None:
+                self._end(run, HandedBack())
+            else:
+                error = CancelledError("the worker is stopping")
+                cutoff.cut_off(run, error, self.dispatcher.executor_of(run).interrupt)
+
+    def release(self) -> None:
+        """End all runs, without waiting for their functions. Any outcome that those return later is ignored."""
+        self.interrupt()
         for run in self._in_phase(*WITH_SLOT):
             executor = self.dispatcher.executor_of(run)
-            run.stop_reasons |= {Stop.INTERRUPTED}  # before `started` is read; see `executors.try_mark_started`
-            self._end(run, HandedBack() if run.started is None else execution.interrupt(run))
+            log_lines.CLEANUP_CUT_SHORT.log(task_id=run.claim.id, function=run.claim.function)
+            self._end(run, _interruption(run))
             executor.stop(run)
 
     def close(self) -> None:
@@ -395,6 +410,13 @@ class Endings(dict[Run, Ending]):
     def backdate(self, since: float) -> None:
         """Move `waiting_since` back to when the last write began, in case that write skipped some outcomes."""
         self.waiting_since = since
+
+
+def _interruption(run: Run) -> Outcome:
+    """Return the outcome of an interrupted run. A function that returns now may have skipped some of its work."""
+    if run.settled is not None and run.outcome is not None:
+        return run.outcome
+    return HandedBack() if run.started is None else execution.interrupt(run)
 
 
 def max_held_runs(options: Options) -> int:

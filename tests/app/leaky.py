@@ -80,6 +80,7 @@ def outstay(folder, then):
                 mark("after")
     except TaskTimeout:
         mark("stopped")
+        raise
     finally:
         mark("cleaned up")
 

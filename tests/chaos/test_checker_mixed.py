@@ -19,6 +19,7 @@ from tests.chaos.mixed.capabilities import (
     celery,
     checkpoints,
     commands,
+    cutoffs,
     durable,
     events,
     expiry,
@@ -711,6 +712,11 @@ def a_task_of_a_deleted_tenant_runs(s, wrong):
 def a_task_without_a_timeout_is_interrupted(s, wrong):
     s.add("a", basics.plain if wrong else timeouts.quote).start("a").event("end", id="a", lease=1, error="Suspended")
     s.change("a", "PENDING", failures=1, error_class="builtins.TimeoutError")
+
+
+@breaks(cutoffs.a_run_that_has_ended_writes_nothing)
+def a_statement_commits_after_its_timeout(s, wrong):
+    s.add("a", cutoffs.outlast).start("a").note("late write" if wrong else "effect", id="a", lease=1)
 
 
 @breaks(timeouts.every_run_takes_the_same_branch)

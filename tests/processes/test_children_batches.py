@@ -127,7 +127,7 @@ def test_a_drain_returns_the_rest_and_a_second_signal_interrupts_only_the_curren
     assert database.rows("SELECT id, state FROM dhara_task WHERE failures + lost + interrupted > 0") == [
         (task, "PENDING")
     ]
-    assert [run["name"] for run in batches.runs()] == list("abcd")
+    assert [run["name"] for run in batches.runs()] == [*"abcd", "canceled"]
 
 
 @pytest.mark.parametrize("action", ["freeze wait", "freeze large"])

@@ -83,7 +83,7 @@ def marks(database):
 @pytest.mark.parametrize(
     ("function", "then"), [(leaky.overdue, "query"), (leaky.overdue, "commit"), (leaky.aoverdue, "query")]
 )
-def test_an_overdue_thread_is_stopped_once_if_another_attempt_follows(crew, database, tmp_path, function, then):
+def test_an_overdue_thread_is_stopped_if_another_attempt_follows(crew, database, tmp_path, function, then):
     crew.start(DHARA_LEASE_SECONDS=30)
     time_out(database, tmp_path, function, then)
     assert marks(database) == ["stopped", "cleaned up"]

@@ -30,7 +30,9 @@ pytestmark = pytest.mark.fast
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])
 PAGES += sorted(ROOT.glob("benchmarks/*.md"))
-EARLIER_RELEASE = re.compile(r"36add36|dc27481|85bff0d5|e9335811|\b0\.1\.0\b|(earlier|older) (release|version)s? of Dhara")
+EARLIER_RELEASE = re.compile(
+    r"36add36|dc27481|85bff0d5|e9335811|\b0\.1\.0\b|(earlier|older) (release|version)s? of Dhara"
+)
 
 
 @pytest.fixture(scope="module")

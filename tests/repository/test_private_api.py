@@ -201,10 +201,10 @@ def test_commit_callbacks_are_a_list_of_triples(own):
 @relies_on(
     "Django",
     "commit= savepoint_rollback= savepoint_commit= on_commit= close= *=",
-    "checkpoints.py database/commits.py run/isolation.py testing/shield.py",
+    "checkpoints.py database/commits.py run/cutoff.py run/isolation.py testing/shield.py",
 )
 def test_atomic_calls_the_methods_of_the_connection_object(own):
-    """Django has no hook before a commit, where a checkpoint is stored and a superseded run is stopped."""
+    """Django has no hook before a commit, where a checkpoint is stored and a run that was cut off is stopped."""
     names = ("commit", "savepoint_rollback", "savepoint_commit", "on_commit", "close")
     calls = mock.Mock(**{f"{name}.side_effect": getattr(own, name) for name in names})
     with mock.patch.multiple(own, **{name: getattr(calls, name) for name in names}):
@@ -220,6 +220,48 @@ def test_atomic_calls_the_methods_of_the_connection_object(own):
         ("commit", 0),
         ("close", 0),
     ]
+
+
+@relies_on("Django", "ensure_connection= rollback= run_and_clear_commit_hooks=", "run/cutoff.py run/isolation.py")
+def test_each_use_of_a_connection_and_each_end_of_a_transaction_can_be_seen(own):
+    """A worker must know which run uses a connection, and when that run's transaction has ended."""
+    with spy(own, "ensure_connection") as ensure:
+        own.cursor().close()
+    with spy(own, "rollback") as rollback, suppress(KeyError), transaction.atomic("own"):
+        raise KeyError
+    with spy(own, "run_and_clear_commit_hooks") as run_hooks, transaction.atomic("own"):
+        pass
+    assert (ensure.call_count, rollback.call_count, run_hooks.call_count) == (1, 1, 1)
+
+
+@relies_on("Django", "copy= allow_thread_sharing", "run/isolation.py")
+def test_copy_bypasses_execute_wrappers_and_a_connection_says_whether_it_is_shared(own):
+    """A run that was cut off must not write with COPY, and a connection that threads share must not be replaced."""
+    with own.execute_wrapper(wrapper := mock.Mock()), own.cursor().copy("COPY (SELECT 1) TO STDOUT") as copy:
+        assert list(copy.rows()) == [("1",)]
+    assert (wrapper.called, own.allow_thread_sharing) == (False, False)
+
+
+@relies_on("Python", "submit=", "run/cutoff.py")
+def test_each_job_of_a_thread_pool_passes_through_submit():
+    """A job must be cut off together with its run, and Python does not pass the context on to it."""
+    with ThreadPoolExecutor(1) as executor, spy(executor, "submit") as submit:
+        assert list(executor.map(abs, [-1, -2])) == [1, 2]
+    assert submit.call_count == 2
+
+
+@relies_on("Python", "_get_running_loop _set_running_loop", "run/child_main.py run/isolation.py")
+def test_a_running_event_loop_can_be_hidden():
+    """Django does not even close a connection on a thread on which a function has left an event loop running."""
+
+    async def hide():
+        loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(None)
+        with pytest.raises(RuntimeError):
+            asyncio.get_running_loop()
+        asyncio._set_running_loop(loop)
+
+    asyncio.run(hide())
 
 
 @relies_on("Django", "execute_wrappers", "database/direct.py migrations/_operations.py run/isolation.py")

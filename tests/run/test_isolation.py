@@ -97,7 +97,7 @@ def test_spares_do_not_pile_up_if_each_tenant_has_its_own_parameters(connection)
 )
 def test_sql_that_ends_an_atomic_block_is_reported(connection, caplog, monkeypatch, statement, count):
     # Only this module gets the fake run. If a worker has run in this process, its log handler needs a real one.
-    run = SimpleNamespace(claim=SimpleNamespace(function="shop.load"))
+    run = SimpleNamespace(claim=SimpleNamespace(function="shop.load"), cutoff=None)
     monkeypatch.setattr(isolation, "current_run", SimpleNamespace(get=lambda: run))
     with connection.cursor() as cursor:
         cursor.execute("BEGIN; SELECT 1; COMMIT")

@@ -3,14 +3,14 @@
 from contextlib import closing
 from dataclasses import replace
 from math import inf
-from threading import Event, current_thread
+from threading import Event
 from uuid import uuid4
 
 import pytest
 
 from django_dhara import task
 from django_dhara.compat import task_backends
-from django_dhara.errors import TaskTimeout
+from django_dhara.errors import LeaseLost, TaskTimeout
 from django_dhara.run import interrupts, process_executor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.states import HandedBack
@@ -125,16 +125,15 @@ def outstay(*args, **kwargs):
     try:
         interrupts.raise_if_superseded()
         steps["query"] = "ran"
-    except TaskTimeout:
+    except (LeaseLost, TaskTimeout):
         steps["query"] = "was stopped"
 
 
-def test_a_thread_that_has_lost_its_lease_is_stopped_after_its_timeout(runs, take):
+def test_a_thread_that_has_lost_its_lease_is_stopped(runs, take):
     steps.update(started=Event(), go=Event(), query=None)
     take(1, function=outstay.module_path)
     until(steps["started"].is_set, 60)
     runs.lose(*runs.runs)
-    runs.check(inf)
     steps["go"].set()
     until(lambda: steps["query"])
     assert steps["query"] == "was stopped"
@@ -165,17 +164,17 @@ def test_a_task_that_waits_too_long_for_a_thread_is_handed_back(runs, take, occu
     assert {run: ending.outcome for run, ending in runs.endings.items()} == {waiting: HandedBack()}
 
 
-@task(backoff=lambda error, result: steps.update(backoff_thread=current_thread().name) or 60)
+@task(backoff=lambda error, result: 60)
 def outstay_with_backoff(*args, **kwargs):
     outstay.func()
 
 
-def test_after_a_timeout_a_custom_backoff_runs_on_the_thread_for_user_code(runs, occupy_thread):
-    """That thread cleans up the database connections that the backoff may use."""
+def test_a_timeout_with_a_custom_backoff_does_not_wait_for_receivers(runs, occupy_thread):
     occupy_thread(outstay_with_backoff)
+    runs.run_on_signal_thread(steps["go"].wait)
     runs.check(inf)
     gather_all(runs)
-    assert steps.pop("backoff_thread") == "dhara-signals"
+    assert [ending.outcome.delay for ending in runs.endings.values()] == [60]
 
 
 @pytest.mark.parametrize("runs", [{"concurrency": 2, "max_prefetch": 0}], indirect=True)

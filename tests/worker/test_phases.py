@@ -16,7 +16,19 @@ from django_dhara.worker.runs import NEXT_PHASES, WITH_LEASE, WITH_SLOT, Claimed
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 
-EVENTS = ("import", "start", "finish", "collect", "check", "lose", "suspend", "resume", "release", "settle")
+EVENTS = (
+    "import",
+    "start",
+    "finish",
+    "collect",
+    "check",
+    "lose",
+    "suspend",
+    "resume",
+    "interrupt",
+    "release",
+    "settle",
+)
 
 
 class ManualExecutor(PlainExecutor):
@@ -44,7 +56,7 @@ def happen(runs, run, event, written):
         case "finish" if run.started is not None and run.outcome is None:
             run.outcome = Completed("null")
             runs._on_ended(run)
-        case "collect" | "suspend" | "resume" | "release":
+        case "collect" | "suspend" | "resume" | "interrupt" | "release":
             getattr(runs, event.replace("collect", "collect_ended_runs"))()
         case "check":
             runs.check(inf)

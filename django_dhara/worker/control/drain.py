@@ -6,6 +6,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from django_dhara.database.sql import Execute
+from django_dhara.run.cutoff import CLEANUP_SECONDS
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.registration import Registration
 
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 #: The time allowed for writing the remaining outcomes after the drain.
 FINAL_WRITE_SECONDS = 4.0
+#: After a second signal, interrupted functions get this long to clean up, instead of `CLEANUP_SECONDS`.
+HURRIED_CLEANUP_SECONDS = 1.0
 
 
 class Drain:
@@ -32,6 +35,7 @@ class Drain:
         self.signals = 0
         #: The monotonic time at which running functions will be interrupted, or None until the drain begins.
         self._deadline: float | None = None
+        self._interrupted_at: float | None = None
         self._is_written = False
 
     def request(self) -> None:
@@ -61,7 +65,14 @@ class Drain:
             self._deadline = monotonic() + self._seconds
             runs.drain()
         if runs.is_busy and self._is_past_deadline:
+            self._end_runs(runs)
+
+    def _end_runs(self, runs: ClaimedRuns) -> None:
+        if self._interrupted_at is None:
             log_lines.WORKER_RELEASES.log(worker=self._registration.name, running=runs.running)
+            self._interrupted_at = monotonic()
+            runs.interrupt()
+        elif monotonic() - self._interrupted_at >= (HURRIED_CLEANUP_SECONDS if self.signals > 1 else CLEANUP_SECONDS):
             runs.release()
 
     @property

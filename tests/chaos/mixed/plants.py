@@ -97,6 +97,11 @@ def _sessions_are_not_reset():
     spares._start_reset = sends_nothing
 
 
+@plant("threads write after their timeout", "cutoff")
+def _threads_write_after_their_timeout():
+    _module("run.cutoff").raise_if_cut_off = lambda: None
+
+
 @plant("steps are not atomic", "step")
 def _steps_are_not_atomic():
     _module("steps.store").DatabaseSteps.atomic = lambda self: nullcontext()

@@ -1,0 +1,264 @@
+"""Ends the database work of a run that has timed out, has lost its lease or was interrupted.
+
+Python cannot stop a thread, so the function of such a run may go on. *Cutting off* the run keeps it from doing harm:
+its statements are canceled, its transactions are rolled back, and each further query or commit raises `run.cutoff`.
+Only code that cleans up may still use the database.
+
+Each of Django's connections has a `Usage`, which says to which run it belongs at the moment. `isolation.py` keeps that
+up to date, and passes each query through it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from asyncio import CancelledError
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import Context, ContextVar
+from copy import copy
+from functools import cache, partial, wraps
+from time import monotonic, sleep
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+from django.db import Error, InternalError
+
+from django_dhara.database import abort, commits, failover
+from django_dhara.errors import LeaseLost, TaskCanceled, TaskTimeout, exception_chain
+from django_dhara.run import stacks
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.run.state import Run
+
+#: If the work of a connection has not been aborted after this many seconds, its socket is shut down.
+ABORT_SECONDS = 1.2
+#: How long a function that has received CancelledError may clean up.
+CLEANUP_SECONDS = 3.0
+#: While one of these is being handled, the function is cleaning up.
+_STOP_ERRORS = (TaskTimeout, LeaseLost, TaskCanceled, CancelledError)
+
+#: The run that the worker is executing in this context. Unlike `current_run`, a task that runs inline does not change
+#: it.
+active_run: ContextVar[Run | None] = ContextVar("dhara_active_run", default=None)
+#: In the context of a canceled coroutine, and of the calls that it has started since: when its cleanup must end.
+_cleanup_ends: ContextVar[float] = ContextVar("dhara_cleanup_ends", default=0.0)
+
+
+class Halt(BaseException):
+    """The cutoff of a run whose process is about to be killed. It is never raised: a query waits for the end."""
+
+
+def cut_off(run: Run, error: BaseException, notify: Callable[[Run], object] | None = None) -> None:
+    """Refuse the run's further queries with `error`, and abort its work in the background.
+
+    Args:
+        notify: called between the two, so that a coroutine is canceled before it sees its statement fail.
+    """
+    run.cutoff = error
+    if notify is not None:
+        notify(run)
+    for usage in run.usages.copy():
+        stacks.run_in_thread(partial(usage.abort, run, again=isinstance(error, Halt)))
+
+
+def wait_until_aborted(run: Run) -> None:
+    """Return when no connection of a run that was cut off does its work any longer."""
+    for usage in run.usages.copy():
+        usage.abort(run, again=isinstance(run.cutoff, Halt))
+
+
+def allow_cleanup_queries(run: Run, context: Context | None = None) -> None:
+    """Let a coroutine that is about to be canceled use the database for `CLEANUP_SECONDS`, even outside a handler.
+
+    Its cleanup may run under `asyncio.shield()` or `to_thread()`, where the exception is not visible. A call that is
+    already running has a copy of the coroutine's `context`, so it is not affected.
+    """
+    if context is not None and (run.abandoned or run.lost):
+        context.run(_cleanup_ends.set, monotonic() + CLEANUP_SECONDS)
+
+
+def raise_if_cut_off() -> None:
+    """Raise the error of a run that was cut off, unless its function is cleaning up."""
+    run = active_run.get()
+    if run is not None and run.cutoff is not None and not _is_cleaning_up() and not _runs_callbacks(run):
+        raise _error_for(run)
+
+
+def _error_for(run: Run) -> BaseException:
+    assert run.cutoff is not None
+    while isinstance(run.cutoff, Halt):
+        sleep(1)
+    run.was_stopped = True
+    return copy(run.cutoff)
+
+
+def _is_cleaning_up() -> bool:
+    is_handling = any(isinstance(error, _STOP_ERRORS) for error in exception_chain(sys.exception()))
+    return is_handling or monotonic() < _cleanup_ends.get()
+
+
+def _runs_callbacks(run: Run) -> bool:
+    """Whether `on_commit` callbacks are running. They belong to committed work, which the next run may not repeat."""
+    return any(usage.runs_callbacks for usage in run.usages.copy())
+
+
+@cache
+def follow_into_thread_pools() -> None:
+    """Have each job of a `ThreadPoolExecutor` belong to the run that has submitted it. Python passes no context on."""
+    submit = ThreadPoolExecutor.submit
+
+    @wraps(submit)
+    def submit_for_run(self: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if (run := active_run.get()) is not None and type(self) is ThreadPoolExecutor:  # a subclass may pickle its jobs
+            cleanup_ends = monotonic() + CLEANUP_SECONDS if run.stop_reasons and _is_cleaning_up() else 0.0
+            job = partial(_call_for, run, cleanup_ends, job)
+        return submit(self, job, *args, **kwargs)
+
+    ThreadPoolExecutor.submit = submit_for_run  # type: ignore[method-assign]
+
+
+def _call_for(run: Run, cleanup_ends: float, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    active_run.set(run)
+    _cleanup_ends.set(cleanup_ends)
+    try:
+        return job(*args, **kwargs)
+    finally:
+        active_run.set(None)
+
+
+class Usage:
+    """Records which run uses a Django connection. Other threads than the connection's own may only call `abort()`."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        #: Held during an abort, so that the session is not closed, passed on or used for cleanup in the meantime.
+        self.lock = threading.RLock()
+        self.run: Run | None = None
+        #: Set before a statement checks `run.cutoff`, whereas an abort reads it after `run.cutoff` was set. So either
+        #: the statement is refused, or the abort waits for it.
+        self.is_querying = False
+        self.runs_callbacks = False
+        #: True if Django is still in a transaction that an abort has rolled back.
+        self.is_rolled_back = False
+        self._is_aborted = False
+
+    def pass_to(self, run: Run | None) -> None:
+        with self.lock:
+            if self.run is not None:
+                self.run.usages.discard(self)
+            self.run, self._is_aborted, self.is_querying = run, False, False
+            if run is not None:
+                run.usages.add(self)
+
+    def before_statement(self) -> None:
+        """Call this before each statement, and reset `is_querying` afterward."""
+        if (run := active_run.get()) is not self.run:
+            self.pass_to(run)
+        self.is_querying = True
+        if run is None or not run.stop_reasons:
+            return
+        if run.cutoff is not None:
+            self._abort_now(run)
+        elif _cleanup_ends.get() and not self._has_transaction():
+            self._is_aborted = True  # a coroutine has begun its cleanup before it is known whether a retry follows
+
+    def explain_failure(self, error: Exception) -> None:
+        """Raise the run's own error if a statement has failed because the run was cut off."""
+        run, is_canceled = self.run, isinstance(error.__cause__, psycopg.errors.QueryCanceled)
+        if run is not None and run.cutoff is not None and (is_canceled or self._session() is None):
+            self._abort_now(run)
+            raise _error_for(run) from error
+
+    def _abort_now(self, run: Run) -> None:
+        self.is_querying = False
+        self.abort(run)
+
+    def abort(self, run: Run, *, again: bool = False) -> None:
+        """Cancel the statement and roll back the transaction, if the connection still belongs to this run.
+
+        Args:
+            again: do so even after an earlier abort. Whatever has been started since then is cleanup.
+        """
+        with self.lock:
+            has_completed = run.is_atomic and _runs_callbacks(run)
+            if self.run is not run or ((self._is_aborted or has_completed) and not again):
+                return
+            self._is_aborted = True
+            problem = self._abort_session(raw) if (raw := self._session()) else None
+        if problem:
+            fields = {"task_id": run.claim.id, "function": run.claim.function, "database": self._connection.alias}
+            log_lines.ABORT_FAILED.log_throttled(run.claim.function, reason=problem, **fields)
+
+    def _abort_session(self, raw: psycopg.Connection[Any]) -> str | None:
+        deadline = monotonic() + ABORT_SECONDS
+        try:
+            abort.cancel_statement(raw, lambda: self.is_querying, deadline)
+            if abort.has_transaction(raw):
+                self.is_rolled_back = not raw.autocommit
+                abort.roll_back(raw, deadline)
+        except psycopg.Error as error:
+            self.is_rolled_back = not raw.autocommit
+            if not self._connection.dhara_altered:  # otherwise, the session may hold an advisory lock
+                with suppress(psycopg.Error, OSError):  # the connection is closed already
+                    failover.shut_down(raw.fileno(), os.fstat(raw.fileno()).st_ino)
+            return str(error)
+        return None
+
+    def _has_transaction(self) -> bool:
+        return (raw := self._session()) is not None and abort.has_transaction(raw)
+
+    def _session(self) -> psycopg.Connection[Any] | None:
+        raw = self._connection.connection
+        return raw if isinstance(raw, psycopg.Connection) and not raw.closed else None
+
+
+def track(connection: Any) -> None:
+    """Give a connection that has just been opened to the active run."""
+    if not hasattr(connection, "dhara_usage"):
+        connection.dhara_usage = Usage(connection)
+        commits.intercept(connection, "commit", guard_commit)
+        commits.intercept(connection, "rollback", _end_transaction)
+        commits.intercept(connection, "close", _end_transaction)
+        commits.intercept(connection, "run_and_clear_commit_hooks", _note_callbacks)
+    connection.dhara_usage.is_rolled_back = False
+    connection.dhara_usage.pass_to(active_run.get())
+
+
+def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
+    """Wrap `commit()` with the same check as queries. The rest of an aborted transaction is never committed."""
+    usage: Usage = connection.dhara_usage
+    try:
+        usage.before_statement()
+        run = usage.run if usage.run is not None and usage.run.cutoff is not None else None
+        if (run or usage.is_rolled_back) and not connection.in_atomic_block:
+            with commits.rollback_on_error(connection):
+                if usage.is_rolled_back:
+                    raise _error_for(run) if run else InternalError("a run that shared this transaction was cut off")
+                raise_if_cut_off()
+        commit()
+    except Error as error:
+        usage.explain_failure(error)
+        raise
+    finally:
+        usage.is_querying = False
+
+
+def _end_transaction(connection: Any, end: Callable[[], None]) -> None:
+    usage: Usage = connection.dhara_usage
+    usage.is_querying = False
+    with usage.lock:
+        end()
+        usage.is_rolled_back = False
+
+
+def _note_callbacks(connection: Any, call_callbacks: Callable[[], None]) -> None:
+    usage: Usage = connection.dhara_usage
+    before, usage.runs_callbacks = usage.runs_callbacks, True
+    try:
+        call_callbacks()
+    finally:
+        usage.runs_callbacks = before
