@@ -75,7 +75,9 @@ def save(run: Run, text: str) -> None:
         run.resumed_at = run.claim.checkpoint
     run.last_saved = text
     pending_connections = [
-        conn for conn in _connections_in_transaction() if conn.alias == run.options.database or not _has_no_writes(conn)
+        conn
+        for conn in _connections_in_transaction()
+        if conn.alias == run.options.database or not _has_no_writes(conn) or _is_aborted(conn)
     ]
     if not pending_connections:
         _store(run, text)
@@ -117,6 +119,11 @@ def _store(run: Run, text: str) -> None:
 def _connections_in_transaction() -> list[Any]:
     candidates = connections.all(initialized_only=True)
     return [connection for connection in candidates if connection.connection is not None and not connection.autocommit]
+
+
+def _is_aborted(connection: Any) -> bool:
+    """Whether the worker has rolled the transaction back, which hides its writes; see `run/cutoff.py`."""
+    return hasattr(connection, "dhara_usage") and connection.dhara_usage.is_rolled_back
 
 
 def _has_no_writes(connection: Any) -> bool:

@@ -243,15 +243,23 @@ class TaskCanceled(Recorded):
     """The task was canceled. Raise it when `context.canceled` is true to end the task as CANCELED."""
 
 
-def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield the exception, those that led to it, and the members of any groups among them."""
+def exception_chain(
+    error: BaseException | None, stop_at: type[BaseException] | tuple[()] = ()
+) -> Iterator[BaseException]:
+    """Yield an exception with its causes, contexts and members. This runs none of their code, which might raise.
+
+    Args:
+        stop_at: the exceptions behind one of this class are left out.
+    """
     errors, seen = [error], set()
     while errors:
         if (error := errors.pop()) is not None and id(error) not in seen:
             seen.add(id(error))
             yield error
-            errors += [error.__context__, error.__cause__]
-            errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+            if not issubclass(type(error), stop_at):
+                errors += [vars(BaseException)[name].__get__(error) for name in ("__context__", "__cause__")]
+            if issubclass(type(error), BaseExceptionGroup):
+                errors += vars(BaseExceptionGroup)["exceptions"].__get__(error)
 
 
 def add_note(error: BaseException, note: str) -> None:

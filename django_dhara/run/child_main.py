@@ -240,7 +240,7 @@ class Child:
 
     def _call_stoppable(self, run: Run) -> Outcome:
         """Call the function. While it runs, the parent can interrupt it."""
-        run.started = monotonic()
+        run.started, run.thread = monotonic(), threading.get_ident()
         try:
             self._current = run
             if self._run_state:

@@ -184,7 +184,7 @@ class ChildProcess:
                 run = self._runs[0]
                 *report, has_next = self._wait_for_end(run, put_back)
                 outcome = _read_report(run, *report)
-                if self._sent_state[3] is not None:  # the programs of a run that was cut off end with it
+                if run.stop_reasons and self._must_end_with(outcome):
                     self._kill()
                     self.is_usable = False
                 put_back(self._advance(has_next=has_next))
@@ -194,6 +194,11 @@ class ChildProcess:
             run.ended = monotonic()
             put_back(self._advance(has_next=False))
             yield run, outcome
+
+    def _must_end_with(self, outcome: Outcome) -> bool:
+        """A child ends with a run that was cut off. So it does if a canceled function has left programs behind."""
+        was_canceled, *_, cut_off_by = self._sent_state
+        return cut_off_by is not None or (was_canceled and type(outcome) is not Completed and _has_programs(self.pid))
 
     def _send_batch(self, runs: Sequence[Run]) -> None:
         first = runs[0]
@@ -458,6 +463,15 @@ def _spawn(folder: str | None, gate: int) -> tuple[subprocess.Popen[bytes], Conn
             start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
         )
         return process, Connection(parent_socket.detach())
+
+
+def _has_programs(child: int) -> bool:
+    """Whether the child's process group has other members. This is always false on systems without /proc."""
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # the process has just ended
+            if (pid := int(path.name)) != child and os.getpgid(pid) == child:
+                return True
+    return False
 
 
 def _read_report(

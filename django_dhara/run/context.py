@@ -19,7 +19,7 @@ from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
-from django_dhara.run import interrupts
+from django_dhara.run import cutoff, interrupts
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.steps.running.step_methods import StepMethods
@@ -152,6 +152,7 @@ class Context(TaskContext, StepMethods):
     def _store_checkpoint(self, text: str) -> None:
         from django_dhara import checkpoints
 
+        cutoff.raise_if_cut_off()  # the work before this checkpoint may have been refused
         checkpoints.save(self._run, text)
 
     async def asave_checkpoint(self, value: Any) -> None:

@@ -72,19 +72,24 @@ def wait_until_aborted(run: Run) -> None:
 
 
 def allow_cleanup_queries(run: Run, context: Context | None = None) -> None:
-    """Let a coroutine that is about to be canceled use the database for `CLEANUP_SECONDS`, even outside a handler.
+    """Let a run that has ended use the database for `CLEANUP_SECONDS`, even outside a handler.
 
-    Its cleanup may run under `asyncio.shield()` or `to_thread()`, where the exception is not visible. A call that is
-    already running has a copy of the coroutine's `context`, so it is not affected.
+    Args:
+        context: that of a coroutine that is about to be canceled, whose cleanup may run under `asyncio.shield()`. A
+            call that is already running has a copy, so it is not affected. By default, the current context.
     """
-    if context is not None and (run.abandoned or run.lost):
-        context.run(_cleanup_ends.set, monotonic() + CLEANUP_SECONDS)
+    if context is not None:
+        context.run(allow_cleanup_queries, run)
+    elif run.abandoned or run.lost:
+        _cleanup_ends.set(monotonic() + CLEANUP_SECONDS)
 
 
 def raise_if_cut_off() -> None:
     """Raise the error of a run that was cut off, unless its function is cleaning up."""
     run = active_run.get()
-    if run is not None and run.cutoff is not None and not _is_cleaning_up() and not _runs_callbacks(run):
+    if run is None or run.cutoff is None:
+        return
+    if isinstance(run.cutoff, Halt) or not (_is_cleaning_up() or _aliases_in_callbacks(run)):
         raise _error_for(run)
 
 
@@ -92,18 +97,19 @@ def _error_for(run: Run) -> BaseException:
     assert run.cutoff is not None
     while isinstance(run.cutoff, Halt):
         sleep(1)
-    run.was_stopped = True
+    if isinstance(run.cutoff, CancelledError) and run.thread == threading.get_ident():
+        run.was_stopped = True
     return copy(run.cutoff)
 
 
 def _is_cleaning_up() -> bool:
-    is_handling = any(isinstance(error, _STOP_ERRORS) for error in exception_chain(sys.exception()))
-    return is_handling or monotonic() < _cleanup_ends.get()
+    errors = exception_chain(sys.exception(), TimeoutError)  # `asyncio.timeout()` has a CancelledError of its own
+    return any(isinstance(error, _STOP_ERRORS) for error in errors) or monotonic() < _cleanup_ends.get()
 
 
-def _runs_callbacks(run: Run) -> bool:
-    """Whether `on_commit` callbacks are running. They belong to committed work, which the next run may not repeat."""
-    return any(usage.runs_callbacks for usage in run.usages.copy())
+def _aliases_in_callbacks(run: Run) -> set[str]:
+    """Where `on_commit` callbacks are running. They belong to committed work, which the next run may not repeat."""
+    return {usage.alias for usage in run.usages.copy() if usage.runs_callbacks}
 
 
 @cache
@@ -134,10 +140,12 @@ class Usage:
     """Records which run uses a Django connection. Other threads than the connection's own may only call `abort()`."""
 
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
+        self._connection, self.alias = connection, connection.alias
         #: Held during an abort, so that the session is not closed, passed on or used for cleanup in the meantime.
         self.lock = threading.RLock()
         self.run: Run | None = None
+        #: If runs take turns on this thread during a transaction, the one that has begun it.
+        self.opener: Run | None = None
         #: Set before a statement checks `run.cutoff`, whereas an abort reads it after `run.cutoff` was set. So either
         #: the statement is refused, or the abort waits for it.
         self.is_querying = False
@@ -184,20 +192,20 @@ class Usage:
             again: do so even after an earlier abort. Whatever has been started since then is cleanup.
         """
         with self.lock:
-            has_completed = run.is_atomic and _runs_callbacks(run)
+            has_completed = run.is_atomic and run.options.database in _aliases_in_callbacks(run)
             if self.run is not run or ((self._is_aborted or has_completed) and not again):
                 return
             self._is_aborted = True
             problem = self._abort_session(raw) if (raw := self._session()) else None
         if problem:
-            fields = {"task_id": run.claim.id, "function": run.claim.function, "database": self._connection.alias}
+            fields = {"task_id": run.claim.id, "function": run.claim.function, "database": self.alias}
             log_lines.ABORT_FAILED.log_throttled(run.claim.function, reason=problem, **fields)
 
     def _abort_session(self, raw: psycopg.Connection[Any]) -> str | None:
         deadline = monotonic() + ABORT_SECONDS
         try:
             abort.cancel_statement(raw, lambda: self.is_querying, deadline)
-            if abort.has_transaction(raw):
+            if abort.has_transaction(raw) and self.opener in (None, self.run):
                 self.is_rolled_back = not raw.autocommit
                 abort.roll_back(raw, deadline)
         except psycopg.Error as error:
@@ -241,10 +249,11 @@ def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
                 raise_if_cut_off()
         commit()
     except Error as error:
-        usage.explain_failure(error)
+        with commits.rollback_on_error(connection):  # which drops the `on_commit` callbacks
+            usage.explain_failure(error)
         raise
     finally:
-        usage.is_querying = False
+        usage.is_querying, usage.opener = False, None
 
 
 def _end_transaction(connection: Any, end: Callable[[], None]) -> None:
@@ -252,7 +261,7 @@ def _end_transaction(connection: Any, end: Callable[[], None]) -> None:
     usage.is_querying = False
     with usage.lock:
         end()
-        usage.is_rolled_back = False
+        usage.is_rolled_back, usage.opener = False, None
 
 
 def _note_callbacks(connection: Any, call_callbacks: Callable[[], None]) -> None:

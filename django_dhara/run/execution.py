@@ -422,8 +422,8 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
 
 def _is_stopped_program(error: BaseException) -> bool:
     """Whether the function has failed because a stop signal, which some hosts send to every process, hit a program."""
-    codes = (each.returncode for each in exception_chain(error) if isinstance(each, CalledProcessError))
-    return not isinstance(error, DharaError) and any(code in _STOP_CODES for code in codes)
+    failures = (each for each in exception_chain(error, DharaError) if issubclass(type(each), CalledProcessError))
+    return any(vars(failure).get("returncode") in _STOP_CODES for failure in failures)
 
 
 def _pauses_until_drain(run: Run, error: BaseException) -> Iterator[float]:

@@ -204,15 +204,17 @@ def _close_left_behind(reference: Callable[[], Any], pid: int) -> None:
 
 def _take_over(connection: Any, ensure_connection: Callable[[], None]) -> None:
     """Wrap the method with which Django begins each query and transaction, to notice when another run does so."""
-    run, previous = cutoff.active_run.get(), connection.dhara_usage.run
+    run, usage = cutoff.active_run.get(), connection.dhara_usage
     # A thread that has not inherited a run's context is checked once whenever a run has begun.
-    if run is not previous or (run is None and connection.dhara_checked_at < _last_start):
-        connection.dhara_checked_at = monotonic()
-        is_aborted = previous is not None and previous.cutoff is not None
+    if run is not usage.run or (run is None and connection.dhara_checked_at < _last_start):
+        owner, connection.dhara_checked_at = usage.opener or usage.run, monotonic()
         _detach(connection)
-        if connection.connection is not None and _must_replace(connection, is_aborted=is_aborted):
+        if connection.connection is not None and _must_replace(connection, is_aborted=bool(owner and owner.cutoff)):
             _force_close(connection)
-        connection.dhara_usage.pass_to(run)
+        usage.opener = owner if connection.in_atomic_block else None
+        usage.pass_to(run)
+    if connection.connection is None:  # Django calls this method again before it sends `connection_created`
+        connection.dhara_opened_at = monotonic()
     ensure_connection()
 
 
@@ -221,16 +223,12 @@ def _must_replace(connection: Any, *, is_aborted: bool) -> bool:
 
     Several runs may take turns on that thread, so a transaction or a changed session is never dropped without an error.
     """
-    if connection.allow_thread_sharing:
+    if connection.allow_thread_sharing or connection.vendor != "postgresql":
         return False
     if connection.in_atomic_block or connection.autocommit != connection.settings_dict["AUTOCOMMIT"]:
         return is_aborted and cutoff.active_run.get() is not None
     if connection.dhara_altered or connection.dhara_has_path or not connection.autocommit:
-        return (
-            connection.dhara_failed_at is not None
-            and _is_stale(connection)
-            and connection.dhara_failed_at < _last_start
-        )
+        return _session(connection) is None or (connection.dhara_failed_at is not None and _is_stale(connection))
     if _describe_leftover_state(connection):
         return is_aborted
     return _is_dead(connection) or _is_stale(connection)

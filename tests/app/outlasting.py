@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 
 from django_dhara import task
 from django_dhara.errors import SoftTimeout, TaskTimeout
@@ -139,6 +139,28 @@ def query_after_completion():
     transaction.on_commit(lambda: execute("SELECT pg_advisory_xact_lock(77)") or mark("callback"))
 
 
+@task(backoff=3600, timeout=2)
+def commit_slowly(folder):
+    try:
+        with transaction.atomic():
+            Book.objects.create(shelf_id="locked")  # the foreign key is checked at the commit
+            transaction.on_commit(lambda: mark("callback"))
+    except TaskTimeout:
+        with transaction.atomic():
+            mark("handled")
+    Path(folder, "ended").touch()
+
+
+@task(backoff=3600)
+def keep_transaction_on_shared_thread(folder):
+    block = transaction.atomic()
+    for call in (block.__enter__, lambda: mark("first half"), Path(folder, "open").touch):
+        asyncio.run(sync_to_async(call)())
+    wait_for(Path(folder, "go"))
+    for call in (lambda: mark("second half"), lambda: block.__exit__(None, None, None)):
+        asyncio.run(sync_to_async(call)())
+
+
 @task(backoff=3600)
 def query_on_shared_thread(statement):
     asyncio.run(sync_to_async(execute)(statement))
@@ -185,6 +207,33 @@ def return_when_interrupted():
     with suppress(BaseException):
         mark("started")
         wait_for("/nowhere")
+
+
+@task(takes_context=True)
+def skip_work_in_step(context):
+    context.step("work", return_when_interrupted.func)
+
+
+@task(takes_context=True)
+def skip_work_before_checkpoint(context):
+    return_when_interrupted.func()
+    context.save_checkpoint("done")
+
+
+@task(takes_context=True)
+def checkpoint_work_on_other_database(context):
+    connections["other"] = other = connections.create_connection("default")
+    other.alias = "other"
+    connections.settings["other"] = other.settings_dict
+    with transaction.atomic("other"):
+        Book.objects.using("other").create()
+        try:
+            mark("started")
+            wait_for("/nowhere")
+        finally:
+            while other.connection.info.transaction_status:
+                time.sleep(0.01)
+            context.save_checkpoint("done")
 
 
 @task(backoff=3600)

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from tests.app import outlasting
-from tests.app.models import Book
+from tests.app.models import Book, Shelf
 from tests.support.children import cancel, lives
 from tests.support.polling import for_as_long_as, until
 
@@ -185,6 +185,27 @@ def test_a_connection_that_has_passed_to_another_run_is_left_alone(crew, databas
     for_as_long_as(0.5, lambda: statements(database))
 
 
+def test_the_transaction_of_another_run_on_a_shared_thread_is_left_alone(crew, database, tmp_path):
+    crew.start(DHARA_LEASE_SECONDS=30)
+    owner = enqueue(outlasting.keep_transaction_on_shared_thread, str(tmp_path))
+    until((tmp_path / "open").exists)
+    guest = enqueue(outlasting.query_on_shared_thread, "SELECT 1", timeout=1)
+    until(lambda: database.history(guest))
+    (tmp_path / "go").touch()
+    until(lambda: database.states(owner) != ["RUNNING"])
+    assert marks(database) == ["first half", "SELECT 1", "second half"]
+
+
+def test_the_callbacks_of_a_canceled_commit_never_run(crew, database, tmp_path):
+    crew.start(DHARA_LEASE_SECONDS=30)
+    Shelf.objects.create(code="locked")
+    with database.connection.transaction():
+        database.rows("SELECT FROM app_shelf FOR UPDATE")
+        enqueue(outlasting.commit_slowly, str(tmp_path))
+        until((tmp_path / "ended").exists)
+    assert (marks(database), Book.objects.count()) == (["handled"], 0)
+
+
 def test_a_timeout_does_not_wait_for_a_backoff_policy_that_hangs(crew, database):
     worker = crew.start(DHARA_LEASE_SECONDS=30)
     task = enqueue(outlasting.hang_in_backoff)
@@ -204,11 +225,21 @@ def test_an_interrupted_function_cleans_up_before_its_task_is_requeued(crew, dat
     assert counts(database, task) == ("PENDING", 1, 0)
 
 
-def test_a_function_that_swallows_its_interruption_does_not_complete(crew, database):
+@pytest.mark.parametrize(
+    "name",
+    [
+        "return_when_interrupted",
+        "skip_work_in_step",
+        "skip_work_before_checkpoint",
+        "checkpoint_work_on_other_database",
+    ],
+)
+def test_work_that_an_interruption_has_cut_short_does_not_count_as_done(crew, database, name):
     worker = crew.start(DHARA_DRAIN_SECONDS=0)
-    task = enqueue(outlasting.return_when_interrupted)
+    task = enqueue(getattr(outlasting, name))
     until(database.effects)
     assert (worker.stop(), counts(database, task)) == (0, ("PENDING", 1, 0))
+    assert (database.value("SELECT count(*) FROM dhara_step"), database.task(task)["checkpoint"]) == (0, None)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,9 @@
 """The session settings of one run do not reach the next, however connections are kept."""
 
+from math import inf
+from time import monotonic
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import close_old_connections, transaction
@@ -43,6 +46,15 @@ def connection(request, database, monkeypatch):
     made.close()
     made.close_pool()
     spare_connections.close_all()
+
+
+def test_a_new_session_is_not_taken_for_stale_if_runs_begin_while_it_opens(connection, monkeypatch):
+    connection.close()
+    monkeypatch.setitem(isolation._stale_before, connection.alias, monotonic())
+    monkeypatch.setattr(isolation, "_last_start", inf)
+    with mock.patch.object(connection, "connect", wraps=connection.connect) as connect:
+        isolation._take_over(connection, connection.connect)
+    assert connect.call_count == 1
 
 
 def run(connection, change=lambda cursor: None, end=lambda: None, *, reuse=True):

@@ -48,6 +48,7 @@ from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload, typed
 from django_dhara.errors import Cancel, ChildDied, PayloadError, Snooze, TaskTimeout
 from django_dhara.retry import MAX_DELAY
+from django_dhara.run import cutoff
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
 
@@ -393,6 +394,8 @@ def _run_with_signals(
         # The key may contain a tenant that task_prerun has set. An error must not reach the hooks, which free the lock.
         _locks.lock_at_start(task, request)
         state, value = _call(task, request, propagates)
+        if request.dhara:  # the hooks clean up, but do not run in an exception handler
+            cutoff.allow_cleanup_queries(_notes.get_run(request.dhara))
         if _is_abandoned(request):  # a thread has outlived its time limit, and the task has failed already
             state, value = states.FAILURE, TaskTimeout("the function has ended after the worker had given up on it")
         outcome = value
@@ -478,7 +481,8 @@ def _report_error(task: Task, request: Context, error: Exception) -> str:
     _hook(request, task.on_failure, error, request.id, request.args, request.kwargs, einfo)
     signal_kwargs = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     # If the worker has given up on the run, it sends the signal itself.
-    if _links.signals_outcome(task) and not _is_abandoned(request):
+    is_lost = request.dhara is not None and _notes.get_run(request.dhara).lost
+    if _links.signals_outcome(task) and not _is_abandoned(request) and not is_lost:
         signals.task_failure.send(task, **signal_kwargs, exception=error, traceback=einfo.tb, einfo=einfo)
         if request.dhara and signals.task_failure.has_listeners(task):
             _notes.save_note(request.dhara, reported=True)

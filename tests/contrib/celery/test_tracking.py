@@ -1,6 +1,7 @@
 """A project that tracks its tasks with signals sees each task that runs, once, and how it has ended."""
 
 import sys
+from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass
 from traceback import format_exc
@@ -14,9 +15,10 @@ from django_dhara import Snooze, task
 from django_dhara.contrib.celery import _notes, _status, chord, signals
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.exceptions import Reject
+from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.operate.tasks import change
-from django_dhara.run import execution
+from django_dhara.run import cutoff, execution
 from django_dhara.run.state import Stop
 from django_dhara.testing import fire, run_all, run_one
 from tests.app.models import Parcel
@@ -330,6 +332,26 @@ def test_a_function_that_outlives_its_time_limit_does_not_succeed_or_retry(app, 
     overdue.delay()
     run_one()
     assert (seen, run_all()) == ([("task_postrun", "FAILURE")], [])
+
+
+def test_a_run_that_has_lost_its_lease_reports_no_failure_and_its_hooks_may_query(app, db):
+    seen = []
+    for signal in signals.task_failure, signals.task_postrun:
+        signal.connect(lambda signal, **named: cutoff.raise_if_cut_off() or seen.append(signal.name))
+
+    @app.task(bind=True)
+    def lost(self):
+        cutoff.active_run.set(run := _notes.get_run(self.request.dhara))
+        run.stop_reasons |= {Stop.LEASE_LOST}
+        run.cutoff = LeaseLost()
+        try:
+            cutoff.raise_if_cut_off()
+        finally:
+            seen.append("refused" if sys.exception() else "allowed")
+
+    lost.delay()
+    copy_context().run(run_one)
+    assert seen[:2] == ["refused", "task_postrun"]
 
 
 def test_the_id_that_receivers_have_seen_is_the_key_of_the_row(heard, echo):
