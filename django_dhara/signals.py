@@ -55,7 +55,7 @@ worker_started = Signal()
 #: `processes`.
 worker_stopping = Signal()
 #: Sent when a stopping worker has saved the outcome of its last run. The worker exits after the receivers have
-#: returned. Arguments: `worker`, `processes`.
+#: returned, or when its time for stopping is over. Arguments: `worker`, `processes`.
 worker_stopped = Signal()
 #: Sent by one worker when problems on the overview have begun or ended, with the sender None. Arguments: `began` and
 #: `ended` (lists of [incidents](../howto/alerts.md#your-own-receiver)), `database` (its alias), `is_test`. If a
@@ -63,7 +63,8 @@ worker_stopped = Signal()
 attention_changed = Signal()
 #: Sent in a child process before its first run, with the sender None.
 child_started = Signal()
-#: Sent in a child process that exits cleanly, with the sender None. The receivers have ten seconds to finish.
+#: Sent in a child process that exits cleanly, with the sender None. The receivers have ten seconds to finish, or
+#: less if the worker's time for stopping is over.
 child_stopping = Signal()
 
 

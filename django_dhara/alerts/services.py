@@ -29,6 +29,8 @@ class _ThreadedService:
     is_waiting = False
 
     def __init__(self) -> None:
+        #: Returns how long a process that is about to exit can wait at most.
+        self.seconds_left: Callable[[], float] = lambda: FINISH_SECONDS
         self._threads: dict[str, Thread] = {}
         self._started_at: dict[str, float] = {}
 
@@ -36,7 +38,7 @@ class _ThreadedService:
         """Do nothing."""
 
     def finish(self, execute: Execute) -> None:
-        deadline = monotonic() + FINISH_SECONDS
+        deadline = monotonic() + min(FINISH_SECONDS, self.seconds_left())
         while (running := [job for job in list(self._threads) if self._is_running(job)]) and monotonic() < deadline:
             self._threads[running[0]].join(deadline - monotonic())
 

@@ -30,6 +30,7 @@ from django.core.management.base import SystemCheckError
 from django.utils import autoreload
 
 from django_dhara.management import console
+from django_dhara.run import forks, output
 from django_dhara.telemetry import log_lines
 
 _RERUN_SCRIPT = str(Path(__file__).with_name("rerun.py"))
@@ -110,7 +111,7 @@ def handle_uncaught(error: BaseException) -> None:
 def wait_for_fix(error: Exception) -> NoReturn:
     """Show the error, and restart when a file changes. SIGTERM and SIGINT end the process with exit code 0."""
     for signum in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signum, lambda *_: sys.exit(0))
+        signal.signal(signum, _exit_cleanly)
     traceback_files = set(_traceback_files(error))
     modules = {*traceback_files, *autoreload.iter_all_python_module_files()}
     initial_mtimes = _get_mtimes(modules)
@@ -122,6 +123,12 @@ def wait_for_fix(error: Exception) -> NoReturn:
         changed_file = min((path for path, _ in initial_mtimes.items() ^ _get_mtimes(modules).items()), default=None)
     _report_change(changed_file)
     _restart()
+
+
+def _exit_cleanly(*_: object) -> NoReturn:
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, signal.SIG_IGN)  # a repeat of the signal must not cut the exit short
+    sys.exit(0)
 
 
 def _traceback_to_show(error: Exception) -> TracebackType | None:
@@ -180,8 +187,8 @@ def _report_change(changed_file: Path) -> None:
 
 
 def _restart() -> NoReturn:
-    sys.stdout.flush()
-    sys.stderr.flush()
+    output.flush()
+    forks.kill_pools()
     os.environ[_RESTART_TIME_ENV_VAR] = str(time.time())
     os.execv(sys.executable, _restart_arguments())  # noqa: S606
 

@@ -18,9 +18,12 @@ from time import monotonic
 from django.utils import autoreload
 
 from django_dhara.health.heartbeat_file import HeartbeatFile
-from django_dhara.run import hangup
+from django_dhara.run import hangup, stacks
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import Worker
+from django_dhara.worker.control import log_queue
+from django_dhara.worker.control.exit_deadline import ExitDeadline
+from django_dhara.worker.control.stop_signals import StopSignals
 
 #: How often the supervisor checks its workers.
 POLL_SECONDS = 0.1
@@ -88,6 +91,7 @@ class Supervisor:
         burst: start each worker only once, and exit when all have exited.
         heartbeat: the file that is touched while no worker is hung.
         worker_heartbeats: the heartbeat file of each backend's worker.
+        drain_seconds: the longest drain of the workers.
     """
 
     def __init__(
@@ -97,7 +101,9 @@ class Supervisor:
         burst: bool,
         heartbeat: HeartbeatFile,
         worker_heartbeats: Mapping[str, str],
+        drain_seconds: float = 0.0,
     ) -> None:
+        self.exit_deadline = ExitDeadline(drain_seconds)
         self._workers = [_WorkerProcess(backend, words) for backend, words in arguments.items()]
         self._is_burst, self._heartbeat, self._worker_heartbeats = burst, heartbeat, worker_heartbeats
         self._signals = self._forwarded_signals = self._exit_code = 0
@@ -106,23 +112,32 @@ class Supervisor:
 
     def run(self) -> int:
         """Supervise the workers until all have stopped. Returns 0 if all of them have stopped cleanly, or else 1."""
-        for signum in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(signum, self._count_signal)
+        StopSignals().install(self._count_signal)
         hangup.handle_signals(self._hang_up)
         try:
-            while self._workers:
-                self._forward_signals()
-                self._workers = [worker for worker in self._workers if self._attend(worker)]
-                if not any(map(self._is_hung, self._workers)):
-                    self._heartbeat.beat()
-                time.sleep(POLL_SECONDS)
+            with (
+                self.exit_deadline.suspended(POLL_SECONDS),
+                log_queue.redirect_records(stacks.run_in_thread, lambda: True),
+            ):
+                self._supervise()
         finally:
             self._heartbeat.end()
         return self._exit_code
 
-    def _count_signal(self, *_: object) -> None:
+    def _supervise(self) -> None:
+        while self._workers:
+            self._forward_signals()
+            self._workers = [worker for worker in self._workers if self._attend(worker)]
+            if not any(map(self._is_hung, self._workers)):
+                self._heartbeat.beat()
+            time.sleep(POLL_SECONDS if self._workers else 0)
+
+    def _count_signal(self) -> None:
         self._signals += not self._has_only_hung_up
         self._has_only_hung_up = False
+        self.exit_deadline.start()
+        if self._signals > 1:
+            self.exit_deadline.hurry()
 
     def _hang_up(self) -> None:
         hangup.pass_on(worker.process.pid for worker in self._workers if worker.process)

@@ -11,7 +11,9 @@ One run:
     timeouts.py          ends a run that has exceeded its timeout
     cutoff.py            ends the statements and transactions of a run that must stop
     isolation.py         cleans up between two runs
-    forks.py             resets the signal handlers of a process that a function forks
+    forks.py             resets the signal handlers of a process that a function forks, and ends its pools
+    lifeline.py          kills other processes when this one ends
+    output.py            keeps `print()` working when nothing reads the output
     hangup.py            handles SIGHUP and a closed terminal
     stacks.py            shows where a function is
 
@@ -26,4 +28,5 @@ Afterward:
 
     announcements.py     the signals about a run
     signal_thread.py     the thread that calls their receivers
+    stuck_handlers.py    keeps the log going while a log handler hangs
 """

@@ -38,7 +38,18 @@ from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
-from django_dhara.run import announcements, child_gate, cutoff, execution, hangup, interrupts, isolation, stacks
+from django_dhara.run import (
+    announcements,
+    child_gate,
+    cutoff,
+    execution,
+    forks,
+    hangup,
+    interrupts,
+    isolation,
+    output,
+    stacks,
+)
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
 from django_dhara.run.state import Run, Stop
@@ -76,6 +87,8 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, lambda *_: None)
     hangup.handle_signals()
+    output.protect()
+    forks.watch_pools()
     registry.discover()
     _import_modules(modules)
     random.seed()  # if a module has set a seed, all children would draw the same numbers
@@ -90,6 +103,7 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
     child.serve()
     spare_connections.close_all()
     signals.send_signal(signals.child_stopping, None)
+    output.log_losses()
     child.has_stopped.set()
 
 
@@ -111,6 +125,13 @@ def _exit_with_parent() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
             os._exit(1)
+
+
+def _exit_with_programs() -> NoReturn:
+    """Kill this child's process group. If the parent has died, its `Lifeline` does that too, but only on Linux."""
+    with suppress(OSError):
+        os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(1)
 
 
 class Child:
@@ -174,6 +195,7 @@ class Child:
         assert options is not None
         backend = type(task_backends[alias])
         self._quiet_bytes = MAX_UNREAD_BYTES if len(claims) > 1 else None
+        output.check()
         has_token = child_gate.take_token(self._gate)
         for claim in claims:
             if not has_token:
@@ -181,6 +203,7 @@ class Child:
             run = Run(Claim(*claim), worker, backend, alias, options, self, lease_ends)
             report = self._context.copy().run(self._run, run)
             self._exit_if_forked()
+            output.flush()
             if run.has_left_loop:
                 self._send("unusable")
             may_go_on = claim is not claims[-1] and monotonic() < start_until and not run.has_left_loop
@@ -312,7 +335,7 @@ class Child:
                 finally:
                     self._sender = None
         except OSError:
-            os._exit(1)
+            _exit_with_programs()
         if is_main:
             self._is_sending = False
             self._canceler.raise_if_canceled()
@@ -400,10 +423,11 @@ class Child:
 
     def _exit(self) -> NoReturn:
         """Exit the process, because the parent has exited or has closed the connection."""
-        if self._current is None:
-            self._commands.put(None)
-            if self.has_stopped.wait(STOP_SECONDS):
-                sleep(EXIT_GRACE_SECONDS)
-            else:
-                log_lines.CHILD_STOP_CUT_OFF.log(child=self._pid, seconds=STOP_SECONDS)
-        os._exit(1)
+        if self._current is not None:
+            _exit_with_programs()
+        self._commands.put(None)
+        if self.has_stopped.wait(STOP_SECONDS):
+            sleep(EXIT_GRACE_SECONDS)
+        else:
+            log_lines.CHILD_STOP_CUT_OFF.log(child=self._pid, seconds=STOP_SECONDS)
+        forks.exit_process(1)

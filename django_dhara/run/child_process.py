@@ -41,6 +41,7 @@ from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line
 from django_dhara.run import execution, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
+from django_dhara.run.lifeline import Lifeline
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, HandedBack, Outcome, State
 from django_dhara.tasks import discovery
@@ -103,6 +104,8 @@ class ChildProcess:
         except BaseException:
             self._gate.close()
             raise
+        #: None once the child's exit has been handled. Its id may then belong to another process.
+        self._lifeline: Lifeline | None = Lifeline(-self.pid)
         self._has_message, self._is_woken = select.poll(), select.poll()
         self._has_message.register(self._connection.fileno(), select.POLLIN)
         self._is_woken.register(self._gate.own_end, select.POLLIN)
@@ -423,12 +426,20 @@ class ChildProcess:
                 self._gate.close()
 
     def end(self, seconds: float) -> int:
-        """Wait for the process to exit and return its exit code. Kill it if that takes longer than `seconds`."""
+        """Wait for the process to exit and return its exit code. Kill it if that takes longer than `seconds`.
+
+        The programs that its functions have started are killed too, unless it has exited by itself between two runs.
+        """
         try:
-            return self._process.wait(seconds)
+            is_orderly = self._process.wait(seconds) >= 0 and not self._runs
         except subprocess.TimeoutExpired:
+            is_orderly = False
+        if not is_orderly:
             self._kill()
-            return self._process.wait()
+        lifeline, self._lifeline = self._lifeline, None
+        if lifeline:
+            lifeline.release()
+        return self._process.wait(None)
 
     def _kill(self) -> None:
         """Kill the child's process group.
@@ -436,8 +447,8 @@ class ChildProcess:
         The child has its own session, so the group contains every process that its functions have started, except for
         daemons that have left the group.
         """
-        if self.is_alive:
-            with suppress(ProcessLookupError):
+        if self._lifeline:
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses if only zombies are left
                 os.killpg(self._process.pid, signal.SIGKILL)
 
 

@@ -1,6 +1,7 @@
 """Keeps the processes that a function forks, as `multiprocessing` does, from behaving like the worker.
 
-It also sets the name by which `multiprocessing` knows this process.
+It also ends the processes of their pools with this process, and sets the name by which `multiprocessing`
+knows this process.
 """
 
 from __future__ import annotations
@@ -9,8 +10,12 @@ import atexit
 import os
 import signal
 import threading
+from functools import cache, wraps
 from multiprocessing import active_children, current_process, util
-from typing import Any
+from multiprocessing.process import BaseProcess
+from typing import Any, NoReturn
+
+from django_dhara.run.lifeline import Lifeline
 
 #: How long an exiting worker waits for `multiprocessing` to clean up.
 CLEANUP_SECONDS = 1.0
@@ -24,11 +29,52 @@ _DEFAULT_HANDLERS: dict[int, Any] = {
     **{getattr(signal, name): signal.SIG_DFL for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name)},
 }
 _thread = threading.local()
+_pool_processes: dict[BaseProcess, Lifeline] = {}
 
 
 def name_process(name: str) -> None:
     """Set the name that `multiprocessing` and `logging` report for this process."""
     current_process().name = name
+
+
+@cache
+def watch_pools() -> None:
+    """Tie daemon processes, such as those of a `Pool`, and the processes of a `ProcessPoolExecutor` to this process.
+
+    They would wait for work forever. Only `start()` sees them all, whether they are forked or spawned.
+    """
+    start = BaseProcess.start
+
+    @wraps(start)
+    def start_and_tie(process: BaseProcess) -> None:
+        target = getattr(process, "_target", None)
+        start(process)
+        if process.pid and (process.daemon or getattr(target, "__name__", "") == "_process_worker"):
+            _pool_processes[process] = Lifeline(process.pid)
+            _forget_ended_processes()
+
+    BaseProcess.start = start_and_tie  # type: ignore[method-assign, assignment]
+
+
+def kill_pools() -> None:
+    """Kill the processes of pools before an exit, for systems on which a `Lifeline` has no effect."""
+    _forget_ended_processes()
+    for process in list(_pool_processes):
+        process.kill()
+
+
+def _forget_ended_processes() -> None:
+    for process in set(_pool_processes) - set(active_children()):
+        if lifeline := _pool_processes.pop(process, None):
+            lifeline.release()
+
+
+def exit_process(code: int) -> NoReturn:
+    """End this process and its pools at once."""
+    try:
+        kill_pools()
+    finally:
+        os._exit(code)
 
 
 def _block_signals() -> None:
@@ -43,6 +89,7 @@ def _unblock_signals() -> None:
 def _reset_forked_process() -> None:
     """Remove the worker's signal handlers, so that `terminate()` works. A function's own handlers stay."""
     forks.append(None)
+    _pool_processes.clear()
     for number, default in _DEFAULT_HANDLERS.items():
         if str(getattr(signal.getsignal(number), "__module__", "")).startswith("django_dhara."):
             signal.signal(number, default)

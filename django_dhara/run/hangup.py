@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+
+from django_dhara.run import output
 
 
 def handle_signals(stop: Callable[[], object] = lambda: None) -> None:
     """Call `stop` on SIGHUP, and ignore SIGUSR1. Keep any handler that `nohup` or the project has set."""
 
     def hang_up(*_: object) -> None:
-        _leave_closed_terminal()
+        output.redirect_if_unread()
         stop()
 
     for number, handler in (signal.SIGHUP, hang_up), (signal.SIGUSR1, lambda *_: None):
@@ -26,15 +27,3 @@ def pass_on(pids: Iterable[int]) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGHUP)
-
-
-def _leave_closed_terminal() -> None:
-    """Discard the output if nothing reads it any longer. Otherwise, `print()` would make a task fail."""
-    outputs = select.poll()
-    for descriptor in (1, 2):
-        outputs.register(descriptor, 0)
-    for descriptor, events in outputs.poll(0):
-        if events & (select.POLLERR | select.POLLHUP):
-            null = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(null, descriptor)
-            os.close(null)

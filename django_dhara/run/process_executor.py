@@ -105,6 +105,9 @@ class ProcessExecutor(PlainExecutor):
         self._closed = False
         #: Maps each child that is ready to whether it is an extra one.
         self._children: dict[ChildProcess, bool] = {}
+        #: The children that are not ready yet, and those that have been told to exit.
+        self._starting: set[ChildProcess] = set()
+        self._retiring: set[ChildProcess] = set()
         #: Maps each thread that is currently starting a regular child to the time at which it began.
         self._starting_since: dict[int, float] = {}
         #: Maps each run whose function is being imported to whether its child is an extra one.
@@ -185,16 +188,21 @@ class ProcessExecutor(PlainExecutor):
         """
         return super().get_traceback(run) if run in self._importing else None
 
-    def close(self) -> None:
-        """Let idle children exit normally, and kill the busy ones."""
+    def close(self, seconds_left: Callable[[], float] = lambda: inf) -> None:
+        """Let idle children exit normally while there is time, and kill those that are busy or still starting."""
         self._closed = True
         super().close()
-        children = list(self._children)
+        for child in list(self._starting):
+            child.end(0.0)
+        children, began = {*self._children, *self._retiring}, monotonic()
         for child in children:
             child.close()
-        deadline = monotonic() + CLOSE_SECONDS
         for child in children:
-            child.end(max(deadline - monotonic(), 0.0))
+            while child.is_alive and monotonic() < began + CLOSE_SECONDS and seconds_left() > 0:
+                sleep(0.01)
+            if child.is_alive:
+                log_lines.CHILD_STOP_CUT_OFF.log(child=child.pid, seconds=round(monotonic() - began, 1))
+            child.end(0.0)
 
     def _start_thread(self, *, is_extra: bool) -> None:
         start_thread("dhara-child", partial(self._serve, is_extra=is_extra), self._fail)
@@ -203,11 +211,14 @@ class ProcessExecutor(PlainExecutor):
         keep_running = True
         while keep_running and (child := self._new_extra_child() if is_extra else self._new_regular_child()):
             self._children[child] = is_extra
+            self._starting.discard(child)
             self._on_ready()
             keep_running = self._serve_suspects(child) if is_extra else self._serve_child(child)
+            self._retiring.add(child)
             del self._children[child]
             child.close()
             child.end(CLOSE_SECONDS)
+            self._retiring.discard(child)
 
     def _serve_child(self, child: ChildProcess) -> bool:
         """Send runs to the child for as long as it can accept them. Return False if this thread should exit."""
@@ -310,13 +321,16 @@ class ProcessExecutor(PlainExecutor):
             except OSError as error:  # out of memory, file descriptors or processes
                 reason = str(error)
                 continue
+            self._starting.add(child)
             reason = child.wait_until_ready(deadline)
             if not reason:
                 return child
             child.close()
+            self._starting.discard(child)
             if monotonic() >= deadline:
                 break
-        on_failure(f"child processes failed to start: {reason}")
+        if not self._closed:
+            on_failure(f"child processes failed to start: {reason}")
         return None
 
     # --------------------------------------------------------------------------------------------------- extra children

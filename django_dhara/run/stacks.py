@@ -62,6 +62,12 @@ def thread_frames(ident: int | None) -> Frames:
     return _strip_outer_frames(_collect_frames(frame)) if frame else []
 
 
+def summarize(thread: threading.Thread) -> str:
+    """Return the names of the functions that a thread is in, on one line and with the innermost first."""
+    frames = [frame for frame, _ in reversed(thread_frames(thread.ident))]
+    return " < ".join(f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}" for frame in frames)
+
+
 def coroutine_frames(coroutine: Any) -> Frames:
     """Return the stack of a suspended coroutine, including the frames of everything that it is awaiting."""
     return _strip_outer_frames([*_walk_await_chain(coroutine)][-MAX_FRAMES:])

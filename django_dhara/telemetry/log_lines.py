@@ -351,6 +351,19 @@ RECEIVERS_SLOW = _worker_event(
     "%(count)d signals are queued because their receivers cannot keep up with the tasks. The worker will claim no more "
     "tasks until the receivers have caught up.",
 )
+RECEIVER_STUCK = _worker_event(
+    "receivers.stuck",
+    WARNING,
+    "%(culprit)s has not returned after %(seconds)g s, so the worker continues without it. It is in %(stack)s",
+)
+RECEIVERS_DROPPED = _worker_event(
+    "receivers.dropped",
+    WARNING,
+    "The worker exits, although %(count)d signal(s) or log record(s) have not been handled",
+)
+RECORDS_DROPPED = _worker_event(
+    "receivers.records_dropped", WARNING, "The log handler %(handler)s missed %(count)d record(s) while it was stuck"
+)
 ANNOUNCEMENT_FAILED = _worker_event(
     "announcement.failed", ERROR, "A signal could not be sent, or a log record could not be written"
 )
@@ -433,6 +446,14 @@ CHILD_STOP_CUT_OFF = _worker_event(
     WARNING,
     "Child process %(child)d exits, although the receivers of child_stopping have not returned after %(seconds)g s",
 )
+EXIT_CUT_OFF = _worker_event(
+    "worker.exit_cut_off", WARNING, "The time for stopping is over, so the worker exits while it is still in %(stack)s"
+)
+LIFELINE_FAILED = _worker_event(
+    "worker.lifeline_failed", WARNING, "Process %(child)d may keep running if the worker is killed: %(reason)s"
+)
+OUTPUT_FAILED = _worker_event("worker.output_failed", ERROR, "Output to %(stream)s is being discarded: %(reason)s")
+OUTPUT_DROPPED = _worker_event("worker.output_dropped", WARNING, "Discarded %(count)d byte(s) of output to %(stream)s")
 SUSPECTS_TOGETHER = _worker_event(
     "worker.suspects_together",
     WARNING,

@@ -174,6 +174,7 @@ class Dispatcher:
         self._check_event_loop()
 
     def _check_receivers(self) -> None:
+        self.signal_thread.check()
         if self.signal_thread.is_full and not self._logged_slow_receivers:
             log_lines.RECEIVERS_SLOW.log_throttled("", count=self.signal_thread.FULL)
         self._logged_slow_receivers = self.signal_thread.is_full
@@ -189,9 +190,15 @@ class Dispatcher:
             log_fields = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
             log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **log_fields)
 
-    def close(self) -> None:
-        """Stop the children and threads, except threads that are stuck in a function."""
-        for executor in {self._pool, self._plain}:
-            executor.close()
+    def close(self, seconds_left: Callable[[], float] | None = None) -> None:
+        """Stop the children and threads, except threads that are stuck in a function.
+
+        Args:
+            seconds_left: returns how much longer children and receivers may take. By default, they get a few seconds.
+        """
+        seconds_left = seconds_left or (lambda: 2.0)
+        if self._plain is not self._pool:
+            self._plain.close()
+        self._pool.close(seconds_left)
         self._loop.close()
-        self.signal_thread.close(timeout=2.0)
+        self.signal_thread.close(seconds_left(), seconds_left)

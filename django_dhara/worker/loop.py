@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property, partial
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import UUID, uuid4
 
 import psycopg
@@ -28,7 +28,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
 from django_dhara.logs import capture
-from django_dhara.run import announcements, isolation
+from django_dhara.run import announcements, isolation, output
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.claim.listening import ListeningSession
@@ -38,7 +38,9 @@ from django_dhara.worker.control.burst import LOCK_POLL_SECONDS, Burst
 from django_dhara.worker.control.burst import MAX_WAIT_SECONDS as BURST_WAIT_SECONDS
 from django_dhara.worker.control.commands import Commands
 from django_dhara.worker.control.drain import FINAL_WRITE_SECONDS, Drain
+from django_dhara.worker.control.exit_deadline import ExitDeadline
 from django_dhara.worker.control.reconnect import Connector, UnsupportedDatabase
+from django_dhara.worker.control.stop_signals import StopSignals
 from django_dhara.worker.control.summary import Summary, WorkerState
 from django_dhara.worker.control.waker import NEVER, NOW, Waker
 from django_dhara.worker.lease.leases import Leases
@@ -78,6 +80,10 @@ class Duty:
     finish: Callable[[Execute], object] = lambda execute: None
 
 
+class _OutOfTime(Exception):
+    """Ends the last round of a service at the exit deadline. The next worker continues its work."""
+
+
 class Worker:
     """One worker process.
 
@@ -108,6 +114,7 @@ class Worker:
         #: The maintenance services, such as the reaper, that the loop runs between claims. Add them before `run()`.
         self.services: list[Service] = []
         self.exit_code = 0
+        self.stop_signals, self.exit_deadline = StopSignals(), ExitDeadline(options.drain_seconds)
 
         self._drain = Drain(self.registration, options.drain_seconds)
         self._session, settle_session = (
@@ -181,8 +188,12 @@ class Worker:
         isolation.remember_decimal_context()
         signals.summaries_enabled.set()
         try:
-            with self._waker.on_signals(self.on_signal), self._redirect_logs():
-                self._serve()
+            with self._waker.on_signals(self.on_signal, self.stop_signals), self._redirect_logs():
+                try:
+                    with self.exit_deadline.suspended():
+                        self._serve()
+                finally:
+                    self._close()
         finally:
             signals.summaries_enabled.clear()
             self.heartbeat_file.end()
@@ -255,6 +266,7 @@ class Worker:
             return
         self._check_at = now + CHECK_SECONDS
         self._runs.check(now)
+        output.check()
         if self._runs.abandoned > self.options.max_abandoned:
             self.fail(f"{self._runs.abandoned} timed-out functions could not be stopped")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_WAIT_SECONDS:
@@ -307,9 +319,15 @@ class Worker:
 
         def finish(execute: Execute) -> None:
             if self._drain.signals < 2:
-                service.finish(execute)
+                with suppress(_OutOfTime):
+                    service.finish(partial(self._execute_in_time, execute))
 
         return Duty(Needs.FRESH_LEASES, tick, due_at, finish)
+
+    def _execute_in_time(self, execute: Execute, *args: Any, **kwargs: Any) -> Any:
+        if not self.exit_deadline.seconds_left():
+            raise _OutOfTime
+        return execute(*args, **kwargs)
 
     def _check_burst(self) -> None:
         if self._burst is None or self._claims.rechecks_left or self._releaser.is_waiting:
@@ -345,6 +363,7 @@ class Worker:
         It is safe to call this from any thread, and more than once.
         """
         self._drain.request()
+        self.exit_deadline.start()
         self._claims.stop()
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
@@ -356,6 +375,8 @@ class Worker:
         A second signal interrupts the running functions immediately. A drain command does not count as a signal.
         """
         self._drain.count_signal()
+        if self._drain.signals > 1:
+            self.exit_deadline.hurry()
         self.stop()
 
     def fail(self, reason: str) -> None:
@@ -366,7 +387,8 @@ class Worker:
             self.stop()
 
     def _shut_down(self) -> None:
-        """Release the remaining runs, write their outcomes if the database is reachable, and close everything."""
+        """Release the remaining runs, and write their outcomes if the database is reachable."""
+        self.exit_deadline.start()
         self._announce_stopping()
         self._session.hurry()
         self._runs.release()
@@ -379,9 +401,11 @@ class Worker:
             log_lines.OUTCOMES_UNWRITTEN.log(worker=self.registration.name, count=len(self._runs.endings))
             self.exit_code = 1
         self._summary.log_summary()
-        self._runs.close()
+
+    def _close(self) -> None:
+        self._runs.close(self.exit_deadline.seconds_left)
         spare_connections.close_all()
-        self._settle_thread.close(self._session.deadline_seconds)
+        self._settle_thread.close(min(self._session.deadline_seconds, self.exit_deadline.seconds_left()))
         self._listening.close()
         self._session.close()
 
@@ -449,4 +473,4 @@ class Worker:
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
         thread = self._runs.dispatcher.signal_thread
-        return log_queue.redirect_records(thread.submit, lambda: thread.is_alive)
+        return log_queue.redirect_records(thread.submit_record, lambda: thread.is_alive)

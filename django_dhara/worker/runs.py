@@ -309,9 +309,9 @@ class ClaimedRuns:
             self._end(run, _interruption(run))
             executor.stop(run)
 
-    def close(self) -> None:
+    def close(self, seconds_left: Callable[[], float] | None = None) -> None:
         self._lease_backup.close()
-        self.dispatcher.close()
+        self.dispatcher.close(seconds_left)
 
     # ---------------------------------------------------------------------------------------------------------- queries
 

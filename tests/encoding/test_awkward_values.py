@@ -104,7 +104,7 @@ def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C0
             if path.name == "supervisor.py":  # it starts workers, and sends them only signals
                 imported -= {"subprocess"}
             if path.name == "forks.py":  # it only names this process, and cleans up after those of functions
-                imported -= {"multiprocessing"}
+                imported -= {"multiprocessing", "multiprocessing.process"}
             assert path.name in pipe or not {name.partition(".")[0] for name in imported} & banned, path
             assert getattr(node, "attr", "") not in ("fork", "forkpty", "posix_spawn"), path
             assert getattr(node, "id", "") != "ProcessPoolExecutor", path

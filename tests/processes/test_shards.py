@@ -155,7 +155,7 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     command.signal(signal.SIGHUP)
     command.signal(signal.SIGTERM)  # the first that counts
     for_as_long_as(0.3, lambda: "is releasing" not in command.log)
-    assert command.stop(60) == 0
+    assert command.interrupt(60) == 0
     sleeper = "SELECT state, interrupted, failures FROM dhara_task WHERE function ~ 'sleep_long'"
     assert servers["eu"].database.rows(sleeper) == [("PENDING", 1, 0)]
     assert worker_pid(servers["home"]) is None

@@ -31,7 +31,7 @@ def test_a_worker_ends_its_runs_as_the_simulations_do(crew, database):
     until(lambda: not running("cancel"))
     worker.signal(signal.SIGTERM)
     until(lambda: not running("shutdown"))
-    assert worker.stop(20) == 0  # the second signal ends the drain
+    assert worker.interrupt(20) == 0  # the second signal ends the drain
 
     for event, cases in ENDINGS.items():
         assert [ending(*database.rows(_ENDING, id_)[0]) for id_ in ids[event]] == [case[2] for case in cases]

@@ -75,7 +75,7 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     worker.signal(signal.SIGTERM)
     if signals == 2:
         worker.says("is draining: 1 running task")
-        worker.signal(signal.SIGTERM)
+        worker.interrupt(1 + 5)
     assert worker.ends(1 + 5) == 0
     until(lambda: database.effects("held") == 2, 5)
     row = database.task(task)

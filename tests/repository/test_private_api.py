@@ -1279,6 +1279,40 @@ def test_the_exit_function_of_multiprocessing_can_be_postponed():
     assert subprocess.check_output([sys.executable, "-ISc", code]) == b"first second"
 
 
+@relies_on("Python", "start= _target _process_worker", "run/forks.py")
+def test_the_processes_of_a_pool_can_be_recognized_when_they_start():
+    """They must end with the worker, and those of a `ProcessPoolExecutor` are not daemons."""
+    code = """if True:
+        import os
+        from concurrent.futures import ProcessPoolExecutor
+        from multiprocessing.process import BaseProcess
+        BaseProcess.start = lambda process: (os.write(1, process._target.__name__.encode()), os._exit(0))
+        ProcessPoolExecutor(1).submit(print)
+    """
+    assert subprocess.check_output([sys.executable, "-ISc", code]) == b"_process_worker"
+
+
+@relies_on("Python", "co_name", "run/stuck_handlers.py")
+def test_the_stack_shows_which_log_handler_is_being_called():
+    """A handler that hangs is bypassed, so that the others still get records."""
+    handler, frames = logging.Handler(), []
+    handler.emit = lambda record: frames.append(sys._getframe(1))
+    handler.handle(logging.makeLogRecord({}))
+    assert (frames[0].f_code.co_name, frames[0].f_locals["self"]) == ("handle", handler)
+
+
+@relies_on("Python", "write=", "run/output.py")
+@pytest.mark.parametrize("flags", ["-ISc", "-ISuc"])
+def test_the_file_below_stdout_can_get_another_write_method(flags):
+    """Replacing `sys.stdout` would miss the log handlers and libraries that hold the original."""
+    code = """if True:
+        import os, sys
+        getattr(sys.stdout.buffer, "raw", sys.stdout.buffer).write = lambda data: os.write(1, bytes(data).upper())
+        print("a", flush=True)
+    """
+    assert subprocess.check_output([sys.executable, flags, code]) == b"A\n"
+
+
 @relies_on("Python", "ctypes", "run/interrupts.py")
 def test_an_exception_can_be_raised_in_another_thread():
     """Python has no other way to deliver a soft timeout to a thread."""
@@ -1395,6 +1429,7 @@ WATCHED = """
 """
 #: Listed names that the scan cannot tell from the package's own. Their file must at least contain the text.
 BY_TEXT = {
+    "write=": "file.write = ",
     "EmailMultiAlternatives": "EmailMultiAlternatives.__mro__",
     "lock": "raw.lock",
     "path": '("django_dhara.api.routes", None, None)',

@@ -15,7 +15,7 @@ from tests.support.runs import a_run
 class DyingProcess:
     """Reads the worker's messages and exits without an answer. With `starts_run`, it starts one run first."""
 
-    starts_run = True
+    starts_run, pid = True, 0
 
     def spawn(self, folder, gate):
         self.gate, self.messages = gate, []
@@ -41,6 +41,7 @@ def process():
 @pytest.fixture
 def child(process, monkeypatch):
     monkeypatch.setattr(child_process, "_spawn", process.spawn)
+    monkeypatch.setattr(child_process, "Lifeline", Mock())
     monkeypatch.setattr(child_process, "TICK_SECONDS", 0)
     monkeypatch.setattr(child_process, "BATCH_SECONDS", 0)
     monkeypatch.setattr(child_process.ChildProcess, "_kill", Mock())

@@ -100,6 +100,11 @@ class Process:
         self.signal(signal.SIGTERM)
         return self.ends(seconds)
 
+    def interrupt(self, seconds=15.0):
+        """A second SIGTERM, late enough not to count as a repeat of one that was handled; returns the exit code."""
+        sleep(1)
+        return self.stop(seconds)
+
     def kill(self):
         """Kill the process group with SIGKILL, as abruptly as the out-of-memory killer would."""
         with suppress(ProcessLookupError):

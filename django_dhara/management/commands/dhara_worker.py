@@ -28,8 +28,7 @@ from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.management import console, flags, reload, worker_flags
 from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
-from django_dhara.run import hangup
-from django_dhara.run.forks import run_exit_functions
+from django_dhara.run import forks, hangup, output
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
@@ -54,6 +53,8 @@ class Command(flags.Command):
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
+        output.protect()
+        forks.watch_pools()
         console.setup_logging(options.get("log_format"))
         if options.get("supervisor"):
             stop_with(options["supervisor"])
@@ -96,12 +97,12 @@ class Command(flags.Command):
         for alias in aliases:  # report a mistake once, instead of from each worker at each of its starts
             _select_queues(alias, set(flags.get_backend(alias).queues), options)
         if self._owns_command_line:
-            sys.exit(self._supervise(aliases, options))
+            self._supervise(aliases, options)
         if not options["burst"] or options["metrics_port"] or self._called_from_command_line:  # type: ignore[attr-defined]
             raise CommandError(_SEVERAL_BACKENDS_MESSAGE.format(", ".join(aliases)))
         sys.exit(max(self._serve({**options, "backend": alias}) for alias in aliases))
 
-    def _supervise(self, aliases: list[str], options: dict[str, Any]) -> int:
+    def _supervise(self, aliases: list[str], options: dict[str, Any]) -> NoReturn:
         path, port = options["heartbeat_file"], options["metrics_port"]
         if port and port + len(aliases) > 65_536:
             raise CommandError(f"--metrics-port {port}: {len(aliases)} workers need consecutive ports up to 65535.")
@@ -118,16 +119,25 @@ class Command(flags.Command):
         self._report(log_lines.SUPERVISOR_STARTED, backends=", ".join(aliases))
         self.stdout.flush()
         connections.close_all()  # a system check may have connected
-        return Supervisor(arguments, burst=options["burst"], heartbeat=heartbeat, worker_heartbeats=files).run()
+        drain = options["drain_seconds"]
+        if drain is None:
+            drain = max(flags.get_backend(alias).settings.drain_seconds for alias in aliases)
+        supervisor = Supervisor(
+            arguments, burst=options["burst"], heartbeat=heartbeat, worker_heartbeats=files, drain_seconds=drain
+        )
+        code = supervisor.run()
+        supervisor.exit_deadline.enforce(partial(forks.exit_process, code))
+        _end_process(code)
 
     def _serve(self, options: dict[str, Any]) -> int:
         """Run the worker of one backend in this process, and return its exit code."""
         worker = self._build_worker(options)
+        reloader: reload.Reloader | None = None
         if self._called_from_command_line:  # type: ignore[attr-defined]
             # Install the signal handlers before the worker starts, and never remove them. Otherwise a signal during
             # startup would be missed, and a signal during shutdown would change the exit code.
-            for signum in (signal.SIGTERM, signal.SIGINT):
-                signal.signal(signum, lambda *_: worker.on_signal())
+            worker.stop_signals.install(worker.on_signal)
+            worker.exit_deadline.enforce(lambda: self._cut_off(worker, reloader))
             hangup.handle_signals(partial(self._hang_up, worker))
         if isinstance(worker, SupervisedWorker):
             signal.signal(INTERRUPT, worker.interrupt)
@@ -145,6 +155,12 @@ class Command(flags.Command):
         if self._called_from_command_line:  # type: ignore[attr-defined]
             _end_process(code)
         return code
+
+    def _cut_off(self, worker: Worker, reloader: reload.Reloader | None) -> NoReturn:
+        """Restart or exit, because the main thread has not done so in time."""
+        if reloader and reloader.changed and self._reloads and not worker.was_signaled:
+            reloader.restart()
+        forks.exit_process(worker.exit_code)
 
     def _hang_up(self, worker: Worker) -> None:
         """Drain without counting a signal, because systemd can send SIGHUP together with SIGTERM."""
@@ -175,6 +191,7 @@ class Command(flags.Command):
             if not self._called_from_command_line:  # type: ignore[attr-defined]
                 raise
             log_lines.WORKER_DIED.log(worker=worker.registration.name, exc_info=True)
+            worker.exit_code = 1
             return 1
 
     def _build_worker(self, options: dict[str, Any]) -> Worker:
@@ -205,9 +222,7 @@ class Command(flags.Command):
             worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
         if options["schedule"]:
             worker.services.append(Scheduler(backend, backend_options, worker.run_on_signal_thread))
-        worker.services.append(Alerter(backend_options.database))
-        if backend_options.heartbeat_url:
-            worker.services.append(Heartbeat(backend_options.heartbeat_url, is_burst=options["burst"]))
+        worker.services += _build_senders(worker, is_burst=options["burst"])
         return worker
 
     def _open_heartbeat_file(self, path: str) -> HeartbeatFile:
@@ -227,6 +242,15 @@ _SEVERAL_BACKENDS_MESSAGE = (
     "Serving several backends ({}) needs a process for each, so run manage.py dhara_worker, or pass a single backend. "
     "With burst=True and no metrics port, call_command() serves them one after the other."
 )
+
+
+def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbeat]:
+    senders: list[Alerter | Heartbeat] = [Alerter(worker.options.database)]
+    if worker.options.heartbeat_url:
+        senders.append(Heartbeat(worker.options.heartbeat_url, is_burst=is_burst))
+    for sender in senders:
+        sender.seconds_left = worker.exit_deadline.seconds_left
+    return senders
 
 
 def _default_name(options: dict[str, Any]) -> str:
@@ -263,14 +287,13 @@ def _end_process(code: int) -> NoReturn:
     """Exit the process without waiting for other threads.
 
     Abandoned task functions, and any threads that they started, could otherwise keep the process alive beyond the
-    supervisor's grace period. Functions registered with `atexit` are called as usual.
+    supervisor's grace period. Functions registered with `atexit` are called as usual, until the exit deadline.
     """
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signum, signal.SIG_IGN)
-    run_exit_functions()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code)
+    output.flush()
+    output.log_losses()
+    forks.run_exit_functions()
+    output.flush()
+    forks.exit_process(code)
 
 
 def _restart_if_changed(reloader: reload.Reloader, worker: Worker, code: int) -> None:

@@ -4,7 +4,9 @@ reconnect.py     connects and reconnects
 registration.py  the worker's row in the database
 waker.py         wakes the control loop
 commands.py      commands to this worker, such as cancel and drain
+stop_signals.py  tells a second signal from a repeat of the first
 drain.py         how the worker stops
+exit_deadline.py when a stopping worker must have exited
 burst.py         when a `--burst` worker exits
 summary.py       statistics, and the summary in the log
 log_queue.py     passes log records to the signal thread

@@ -27,7 +27,7 @@ class _RedirectFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if threading.get_ident() != self._thread or not self._is_alive():
             return True
-        self._submit(partial(logger.callHandlers, record))
+        self._submit(partial(logging.getLogger(record.name).callHandlers, record))
         return False
 
 
@@ -40,8 +40,11 @@ def redirect_records(callback: Callable[[Callable[[], Any]], None], is_alive: Ca
         is_alive: returns whether that thread is alive. If it is not, the current thread writes its own records.
     """
     redirect = _RedirectFilter(callback, is_alive)
-    logger.addFilter(redirect)
+    loggers = logger, logging.getLogger("django_dhara")
+    for each in loggers:
+        each.addFilter(redirect)
     try:
         yield
     finally:
-        logger.removeFilter(redirect)
+        for each in loggers:
+            each.removeFilter(redirect)

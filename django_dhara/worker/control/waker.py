@@ -13,6 +13,7 @@ from time import monotonic
 from types import FrameType
 from typing import Any
 
+from django_dhara.worker.control.stop_signals import StopSignals
 from django_dhara.worker.lease import lease_backup_process
 
 #: Two due times. With `NOW`, the loop goes on without even looking at its pipe.
@@ -74,8 +75,8 @@ class Waker:
             return
 
     @contextmanager
-    def on_signals(self, handler: Callable[[], Any]) -> Iterator[None]:
-        """Call `handler` on SIGTERM and SIGINT.
+    def on_signals(self, handler: Callable[[], Any], stop_signals: StopSignals | None = None) -> Iterator[None]:
+        """Call `handler` for each distinct SIGTERM or SIGINT.
 
         Python only allows signal handlers to be installed on the main thread, so on other threads this does nothing.
         """
@@ -83,8 +84,7 @@ class Waker:
             yield
             return
 
-        def handle(number: int, frame: FrameType | None) -> None:
-            handler()
+        handle = (stop_signals or StopSignals()).handler(handler)
 
         def ignore(number: int, frame: FrameType | None) -> None:
             """A signal handler that intentionally does nothing.
@@ -93,7 +93,7 @@ class Waker:
             Python writes a byte to the pipe for each signal, and that byte is the response.
             """
 
-        handlers = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: ignore}
+        handlers: dict[int, Any] = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: ignore}
         previous_handlers = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         # Python retries select() after a signal, so each signal must also write a byte to the pipe to wake the loop.
         wakeup_fd = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)

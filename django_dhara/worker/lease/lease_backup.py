@@ -30,6 +30,7 @@ from django.db import connections
 from django_dhara.conf import Options
 from django_dhara.database.session import serializable_parameters
 from django_dhara.lifecycle.running import RENEW
+from django_dhara.run.lifeline import Lifeline
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.waker import Waker
@@ -54,6 +55,7 @@ class LeaseBackup:
         self._options, self._waker, self._size = options, waker, size
         self._shared_runs: SharedRuns | None = None
         self._process: subprocess.Popen[bytes] | None = None
+        self._lifeline: Lifeline | None = None
         self._start_at = 0.0
 
     def add(self, run: Run) -> None:
@@ -92,6 +94,7 @@ class LeaseBackup:
             if self._shared_runs is None:
                 self._shared_runs = SharedRuns(self._size)
             self._process = self._spawn_process(self._shared_runs.file)
+            self._lifeline = Lifeline(self._process.pid)
         except OSError as error:  # out of memory, file descriptors or processes
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)
 
@@ -119,6 +122,8 @@ class LeaseBackup:
             process.kill()
             process.wait()
             process.stdin.close()
+        if self._lifeline is not None:
+            self._lifeline.release()
 
     def _get_process_settings(self, file: int) -> dict[str, Any]:
         """Return the backup process's settings. They are sent through a pipe, because they contain a password."""
