@@ -115,7 +115,7 @@ def _aliases_in_callbacks(run: Run) -> set[str]:
 @cache
 def follow_into_thread_pools() -> None:
     """Have each job of a `ThreadPoolExecutor` belong to the run that has submitted it. Python passes no context on."""
-    submit = ThreadPoolExecutor.submit
+    submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(submit)
     def submit_for_run(self: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -124,7 +124,7 @@ def follow_into_thread_pools() -> None:
             job = partial(_call_for, run, cleanup_ends, job)
         return submit(self, job, *args, **kwargs)
 
-    ThreadPoolExecutor.submit = submit_for_run  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit_for_run  # type: ignore[method-assign, assignment]
 
 
 def _call_for(run: Run, cleanup_ends: float, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -103,6 +103,8 @@ def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C0
                 imported -= {"pickle"}
             if path.name == "supervisor.py":  # it starts workers, and sends them only signals
                 imported -= {"subprocess"}
+            if path.name == "execution.py":  # it only recognizes the error of a function's program
+                imported -= {"subprocess"}
             if path.name == "forks.py":  # it only names this process, and cleans up after those of functions
                 imported -= {"multiprocessing", "multiprocessing.process"}
             assert path.name in pipe or not {name.partition(".")[0] for name in imported} & banned, path

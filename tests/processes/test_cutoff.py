@@ -82,8 +82,7 @@ def test_no_statement_lock_or_process_outlasts_its_run(request, crew, database, 
     assert len(programs) == 2 * (place == "child")
     ENDINGS[ending](database, worker, programs)
     until(lambda: not (locks(database) or statements(database) or transactions(database)), what="the work to end")
-    if ending in ("timeout", "lost lease", "interruption"):
-        until(lambda: not any(map(lives, programs)), what="the programs to end")
+    until(lambda: not any(map(lives, programs)), what="the programs to end")
     assert database.value("SELECT sum(reads) FROM app_book") == 0
     assert "Could not cancel" not in worker.log
 
@@ -101,6 +100,7 @@ def test_behind_a_pooler_the_statement_of_a_killed_worker_ends_if_the_server_che
     until(lambda: not locks(database))
 
 
+@pytest.mark.promise
 def test_the_statement_of_a_killed_worker_ends_on_a_reused_connection_too(crew, database):
     for _ in range(3):
         enqueue(outlasting.write, "directly")
@@ -118,6 +118,7 @@ def test_a_connection_that_cannot_be_rolled_back_is_shut_down(crew, database):
     until(lambda: not locks(database))
 
 
+@pytest.mark.promise
 def test_the_retry_does_not_wait_for_the_locks_of_a_thread_that_hangs(crew, database):
     crew.start(DHARA_LEASE_SECONDS=30)
     task = enqueue(outlasting.hang_once, Book.objects.create().pk)
