@@ -8,7 +8,7 @@ can revive a DEAD or CANCELED task.
 This module does not use the database. `lifecycle` makes each transition with one guarded UPDATE.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from django.db.models import TextChoices
@@ -129,6 +129,8 @@ class Error:
     message: str
     traceback: str
     fingerprint: str
+    #: The aliases of the databases whose errors the exception is, or wraps. This is not stored.
+    databases: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +157,8 @@ class Failed:
 
     error: Error
     delay: float
+    #: True if the run uses an attempt even on an unhealthy worker, because its function expects that.
+    must_count: bool = field(default=False, compare=False, repr=False)
     verb = "fail"
 
 
@@ -187,7 +191,7 @@ class Snoozed:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """The worker shut down before the function finished.
+    """The worker shut down before the function finished, or the function failed because the worker is unhealthy.
 
     The task is PENDING again. The run does not use up an attempt, but counts toward `MAX_INTERRUPTED`.
     """

@@ -103,7 +103,7 @@ class Links:
             ),
             "unheard": (self._build_url("event_changelist", {}), _("Events")),
             **dict.fromkeys(
-                ("no_workers", "not_rescued", "unserved", "held_unserved", "limit_unknown"),
+                ("no_workers", "not_rescued", "unserved", "held_unserved", "limit_unknown", "unhealthy"),
                 (self.workers(), _("Workers")),
             ),
             **dict.fromkeys(

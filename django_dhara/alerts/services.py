@@ -21,6 +21,8 @@ from django_dhara.telemetry import log_lines
 HEARTBEAT_SECONDS, FIRST_HEARTBEAT_SECONDS = 60.0, 10.0
 #: How long a process that is about to exit waits for a check or a message.
 FINISH_SECONDS = 3.0
+#: An unhealthy worker's check would probably fail, so it only takes a turn after this many have been missed.
+MISSED_TURNS = 3
 
 
 class _ThreadedService:
@@ -63,9 +65,9 @@ class _ThreadedService:
 class Alerter(_ThreadedService):
     """Takes turns with other processes to check a database for problems, and to deliver the messages about them."""
 
-    def __init__(self, database: str) -> None:
+    def __init__(self, database: str, is_healthy: Callable[[], bool] = lambda: True) -> None:
         super().__init__()
-        self.due_at, self._database = 0.0, database
+        self.due_at, self._database, self._is_healthy = 0.0, database, is_healthy
         self._pause = project.read_with_fallbacks().alert_check_seconds
 
     def tick(self, execute: Execute) -> None:
@@ -76,7 +78,7 @@ class Alerter(_ThreadedService):
         if not channels.enabled() or self._is_running("check"):
             return
         try:
-            has_turn = watch.take_turn(execute, self._pause * 0.9)
+            has_turn = watch.take_turn(execute, self._pause * (0.9 if self._is_healthy() else MISSED_TURNS))
         except psycopg.errors.UndefinedTable:
             log_lines.ALERT_FAILED.log_throttled(
                 "", channel="check", reason="a table is missing; run `manage.py migrate`"
@@ -99,13 +101,16 @@ class Alerter(_ThreadedService):
 
 
 class Heartbeat(_ThreadedService):
-    """Requests a URL regularly. Like all services, it runs only while the control loop can reach the database."""
+    """Requests a URL regularly, while the worker is healthy and its control loop can reach the database."""
 
-    def __init__(self, url: str, *, is_burst: bool) -> None:
+    def __init__(self, url: str, *, is_burst: bool, is_healthy: Callable[[], bool] = lambda: True) -> None:
         super().__init__()
-        self._url = url
+        self._url, self._is_healthy = url, is_healthy
         self.due_at = 0.0 if is_burst else monotonic() + FIRST_HEARTBEAT_SECONDS
 
     def tick(self, execute: Execute) -> None:
+        if not self._is_healthy():
+            self.due_at = monotonic() + FIRST_HEARTBEAT_SECONDS
+            return
         self.due_at = monotonic() + HEARTBEAT_SECONDS
         self._start("heartbeat", partial(web.request, self._url))

@@ -31,7 +31,7 @@ _NEEDED_FOR = {
     "lately": ("failing",),
     "standing": ("suspects",),
     "waiting": ("no_workers", "unserved", "behind", "paused", "retries", *get_args(Reason)),
-    "workers": ("no_workers", "unserved", "late", "lost", "schedule_late", "held_unserved"),
+    "workers": ("no_workers", "unserved", "late", "lost", "unhealthy", "schedule_late", "held_unserved"),
     "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "unheard"),
     "limits": get_args(Reason),
     "died": ("dead",),

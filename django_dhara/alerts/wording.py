@@ -40,6 +40,7 @@ REMEDIES: dict[Kind, Callable[[], str]] = {
     "dead": lambda: _("Fix the cause, and retry them."),
     "late": lambda: _("Check its host. Other workers take over its tasks."),
     "lost": lambda: _("Check its host. Other workers take over its tasks."),
+    "unhealthy": lambda: _("The reason is in the worker's log."),
     "snapshot": lambda: _("End the transaction, or drop the replication slot if it is not needed."),
     "suspects": lambda: _("Investigate any task that is listed repeatedly."),
     "paused": lambda: _("Resume it if the pause is no longer needed."),

@@ -98,8 +98,7 @@ class WorkerFilter(NamedTuple):
 def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) -> CheckResult:
     """Check that a worker matching the filter `wanted` is alive and can run functions.
 
-    The worker may be idle, busy or draining. It must not be hung or disconnected, and its child processes, if it has
-    any, must have started.
+    The worker may be idle, busy or draining. It must not be hung, disconnected or unhealthy.
     """
     rows = execute(_WORKERS, {"backends": backends, **wanted._asdict()})
     if not rows:
@@ -116,9 +115,8 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
             "worker", False, f"worker {name} has not sent a heartbeat for {heartbeat_age:.0f} s (limit {limit:g} s)"
         )
     if not slots:
-        return CheckResult(
-            "worker", False, f"worker {name} is alive, but cannot run tasks: its child processes have not started"
-        )
+        causes = "its child processes have not started, or its functions cannot use the database"
+        return CheckResult("worker", False, f"worker {name} is alive, but cannot run tasks: {causes}")
     state = "is draining" if is_draining else "is alive"
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
 

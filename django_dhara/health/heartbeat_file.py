@@ -32,6 +32,7 @@ class HeartbeatFile:
     def __init__(self, path: str = "") -> None:
         self._path = Path(path).absolute() if path else None  # a task may change the working directory
         self._next_at = 0.0 if path else float("inf")
+        self._problem = self._written_problem = ""
         #: When the control loop last ran, by the monotonic clock.
         self.last_iteration_at = monotonic()
 
@@ -47,9 +48,15 @@ class HeartbeatFile:
             self._next_at = self.last_iteration_at + BEAT_SECONDS
             self._touch()
 
+    def report(self, problem: str) -> None:
+        """Have the file say why the worker is unhealthy. It stays fresh, because a restart might lose outcomes."""
+        self._problem = problem
+
     def _touch(self) -> None:
         assert self._path is not None
         try:
+            if self._problem != self._written_problem:
+                self._write()
             try:
                 os.utime(self._path)
             except FileNotFoundError:
@@ -82,8 +89,10 @@ class HeartbeatFile:
         """Replace the file atomically, so that a probe never reads a partially written file."""
         assert self._path is not None
         temp_path = self._path.with_name(f"{self._path.name}.{os.getpid()}")
-        temp_path.write_text(json.dumps({"pid": os.getpid()}) + "\n", encoding="utf-8")
+        health = {"unhealthy": self._problem} if self._problem else {}
+        temp_path.write_text(json.dumps({"pid": os.getpid(), **health}) + "\n", encoding="utf-8")
         temp_path.replace(self._path)
+        self._written_problem = self._problem
 
     def end(self) -> None:
         """Delete the file."""

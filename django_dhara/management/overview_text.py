@@ -20,6 +20,7 @@ from django_dhara.humanize import (
     strip_isolates,
     truncate_name,
 )
+from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
 from django_dhara.stats.limits import LimitState, PausedFunction
 from django_dhara.stats.schedules import ScheduleOverview
@@ -212,7 +213,7 @@ def _worker_table(overview: Overview) -> list[str]:
     rows = [
         [
             truncate_name(worker.name),
-            status_labels[worker.status],
+            _("UNHEALTHY") if is_unhealthy(worker) else status_labels[worker.status],
             f"{worker.busy}/{worker.concurrency}",
             format_number(run_stats.get(worker.id, Tally()).runs),
             _format_age(overview, worker.heartbeat_at),

@@ -39,7 +39,11 @@ _RUN_COUNTERS = (
         "canceled",
     ),
     ("dhara_runs_snoozed", "Runs that raised Snooze, or that ended at a step or a wait.", "snoozed"),
-    ("dhara_runs_interrupted", "Runs that were interrupted because their worker stopped.", "interrupted"),
+    (
+        "dhara_runs_interrupted",
+        "Runs that were interrupted because their worker stopped or was unhealthy.",
+        "interrupted",
+    ),
 )
 
 
@@ -119,6 +123,8 @@ class WorkerFamilies(Collector):
         text = "Signals and log records that are waiting to be delivered."
         yield gauge("dhara_worker_waiting_signals", text, (), {(): load.receivers})
         yield gauge("dhara_worker_draining", "1 if the worker is draining, otherwise 0.", (), {(): state.is_draining})
+        text = "0 while the worker claims nothing because its functions cannot use the database, otherwise 1."
+        yield gauge("dhara_worker_healthy", text, (), {(): state.is_healthy})
         text = "Seconds since the last iteration of the control loop."
         yield gauge("dhara_worker_silent_seconds", text, (), {(): state.silent_seconds})
         yield gauge(

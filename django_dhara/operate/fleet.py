@@ -67,6 +67,15 @@ def with_status(rows: QuerySet[Any]) -> QuerySet[Any]:
     return queryset
 
 
+def is_unhealthy(worker: Any) -> bool:
+    """Return whether a worker is alive, but cannot run functions. It shows that by storing a concurrency of 0.
+
+    Args:
+        worker: a row from `with_status`, or a `WorkerInfo`.
+    """
+    return worker.status.upper() == Status.ALIVE and not worker.concurrency
+
+
 def _seconds_ago(seconds: Any) -> Any:
     return Now() - Func(seconds, template="make_interval(secs => %(expressions)s)")
 

@@ -61,7 +61,9 @@ class Context(TaskContext, StepMethods):
     @property
     def is_last_attempt(self) -> bool:
         """True if this is the last attempt, so the task becomes DEAD if this run fails."""
-        return self._attempt(promises=True).is_last
+        is_last = self._attempt(promises=True).is_last
+        self._run.expects_no_retry |= is_last and self._run.attempt.is_last
+        return is_last
 
     def _attempt(self, *, promises: bool = False) -> Attempt:
         """The code between steps is replayed, so it may have to see an earlier attempt."""

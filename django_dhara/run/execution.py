@@ -27,7 +27,7 @@ from django.db import connections, transaction
 from django_dhara import checkpoints, hooks, lifecycle
 from django_dhara.compat import task_backends, task_started
 from django_dhara.conf import Options
-from django_dhara.database import direct, sql
+from django_dhara.database import direct, probe, sql
 from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.encoding.ordered import keeps_order
 from django_dhara.encoding.tracebacks import TRACEBACK
@@ -37,6 +37,7 @@ from django_dhara.errors import (
     Discard,
     InstanceMissing,
     PayloadError,
+    Retry,
     Snooze,
     StepError,
     Suspended,
@@ -417,7 +418,8 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     delay = backoff.get_retry_delay(run, error, error_info)
     if delay is None and run.task and issubclass(type(error), getattr(run.task.func, "dhara_expected_errors", ())):
         error_info = replace(error_info, fingerprint=EXPECTED + error_info.fingerprint)
-    return Discarded(error_info) if delay is None else Failed(error_info, delay)
+    must_count = run.expects_no_retry or isinstance(error, Retry)
+    return Discarded(error_info) if delay is None else Failed(error_info, delay, must_count)
 
 
 def _is_stopped_program(error: BaseException) -> bool:
@@ -482,5 +484,6 @@ def describe(run: Run, error: BaseException) -> Error:
     described = payload.describe_exception(
         error, max_bytes=run.options.max_traceback_bytes, scrub=partial(scrub, run.claim.function)
     )
+    described = replace(described, databases=probe.find_failed_databases(error))
     name = run.steps and run.steps.unstored
     return replace(described, message=path.with_unstored(described.message, name)) if name else described

@@ -131,6 +131,8 @@ class Run:
     was_stopped: bool = False
     #: While an `async def` function runs: the `BorrowedThread` for its `sync_to_async` calls.
     sync_context: Any = None
+    #: True once `context.is_last_attempt` has told the function that no attempt follows.
+    expects_no_retry: bool = field(default=False, kw_only=True)
     #: True if the function does not exist in this process.
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.

@@ -14,7 +14,8 @@ from django_dhara.stats import held_problems
 Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
     "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
-    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", "not_rescued", held_problems.Reason,
+    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", "not_rescued", "unhealthy",
+    held_problems.Reason,
 ]  # fmt: skip
 
 #: The maximum number of items of one kind that are listed individually.

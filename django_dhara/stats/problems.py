@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
+from django_dhara.operate import fleet
 from django_dhara.stats import held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem, Level, truncate_items
@@ -85,6 +86,7 @@ def _with_backend(item: AttentionItem) -> AttentionItem:
 
 def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
     return (
+        _check_unhealthy_workers,
         _check_queues,
         _check_overdue_leases,
         _check_current_failures,
@@ -291,6 +293,16 @@ def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
             ) % format_number(number)
             since = facts.now - timedelta(seconds=seconds)
             yield AttentionItem("not_rescued", "harm", message, since, backend, number=number)
+
+
+def _check_unhealthy_workers(facts: Facts) -> Iterator[AttentionItem]:
+    if names := [_worker_label(worker, facts) for worker in facts.workers or () if fleet.is_unhealthy(worker)]:
+        message = ngettext(
+            "%(number)s worker is unhealthy and cannot run tasks: %(named)s.",
+            "%(number)s workers are unhealthy and cannot run tasks: %(named)s.",
+            len(names),
+        ) % {"number": len(names), "named": _join_names(names)}
+        yield AttentionItem("unhealthy", "harm", message, None, number=len(names))
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:

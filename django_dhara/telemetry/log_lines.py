@@ -411,6 +411,15 @@ CHILDREN_LATE = _worker_event(
     "Worker %(worker)s has only %(ready)d of %(processes)d child processes ready; the others are still "
     "starting after several seconds, and are slow or stuck importing the settings, an app or its tasks",
 )
+WORKER_UNHEALTHY = _worker_event(
+    "worker.unhealthy",
+    WARNING,
+    "Worker %(worker)s has stopped claiming, because its functions cannot use the database %(database)s: %(reason)s",
+)
+WORKER_RESUMES = _worker_event("worker.resumes", WARNING, "Worker %(worker)s is claiming tasks again")
+PROBE_NOT_STARTED = _worker_event(
+    "worker.probe_not_started", WARNING, "Could not start a thread to probe the database %(database)s: %(reason)s"
+)
 WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
 MEMORY_LIMIT = _worker_event(
     "worker.memory_limit",

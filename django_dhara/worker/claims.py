@@ -75,7 +75,7 @@ class ClaimCoordinator:
         self._standby = Standby(worker, options.poll_seconds)
         #: How many more tasks the worker may claim, or None if there is no limit.
         self.tasks_left = max_tasks
-        self._is_draining = False
+        self._is_draining = self._is_unhealthy = False
         #: Whether a run has been settled since `check_exhausted()` was last called.
         self._has_settled = False
         #: Set when a claim of held tasks fails, since the statement may still have assigned tasks to this worker.
@@ -128,6 +128,15 @@ class ClaimCoordinator:
     def stop(self) -> None:
         """Claim no more tasks. Claims go on fetching commands. Safe to call from any thread."""
         self._is_draining = True
+
+    def set_health(self, *, is_healthy: bool) -> None:
+        """An unhealthy worker hands back its prefetched tasks, and its claims only fetch commands."""
+        self._is_unhealthy = not is_healthy
+        if is_healthy:
+            self.rescan()
+            self.wake()
+        else:
+            self._runs.hand_back_waiting()
 
     def settled(self, claim: Claim, state: State) -> None:
         """Record that a run was settled, which frees its limits, and may have returned its task to the queue."""
@@ -242,7 +251,7 @@ class ClaimCoordinator:
 
     @property
     def _claim_limit(self) -> int | None:
-        return 0 if self._is_draining else self.tasks_left
+        return 0 if self._is_draining or self._is_unhealthy else self.tasks_left
 
     def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
         self._standby.record_claim(len(claims), max([claim.waited for claim in claims], default=0.0))

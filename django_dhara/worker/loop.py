@@ -39,6 +39,7 @@ from django_dhara.worker.control.burst import MAX_WAIT_SECONDS as BURST_WAIT_SEC
 from django_dhara.worker.control.commands import Commands
 from django_dhara.worker.control.drain import FINAL_WRITE_SECONDS, Drain
 from django_dhara.worker.control.exit_deadline import ExitDeadline
+from django_dhara.worker.control.prober import Prober
 from django_dhara.worker.control.reconnect import Connector, UnsupportedDatabase
 from django_dhara.worker.control.stop_signals import StopSignals
 from django_dhara.worker.control.summary import Summary, WorkerState
@@ -142,6 +143,14 @@ class Worker:
         )
         self._summary = Summary(type(backend), self.registration.name, self._recorder, self._settler.count, self._runs)
         self._connector = Connector(self._session, self.registration, options, self._on_reconnected)
+        self._prober = Prober(
+            self.registration.name,
+            options,
+            self._runs,
+            wake=self._waker.wake,
+            on_change=self._on_health,
+            fail=self.fail,
+        )
         self._burst = Burst(options, wanted, self._runs, self._claims, self.fail) if burst else None
         self._is_stopping = False
         self._check_at = 0.0
@@ -161,11 +170,13 @@ class Worker:
             local(logs.collect, lambda: logs.due_at),
             local(self._check_runs, lambda: self._check_at if runs.is_busy else NEVER),
             local(self._advance_drain, lambda: NOW if drain.is_due else NEVER),
+            local(self._prober.tick, lambda: self._prober.due_at),
             local(collect_settled, lambda: NOW if settler.has_finished_job else NEVER),
             local(self._connector.ensure_connected, lambda: NEVER if session.is_open else self._connector.due_at),
             urgent(self._settle, self._settle_at, finish=self._settle_remaining),
             urgent(self._renew, lambda: self._leases.due_at),
             other(self._write_resources),
+            other(partial(self._prober.review, execute)),
             other(partial(reports.write_if_due, execute), lambda: reports.due_at),
             other(partial(commands.write_responses, execute), lambda: NOW if commands.has_responses else NEVER),
             other(partial(claims.requeue_if_due, requeue), lambda: claims.requeue_at),
@@ -271,6 +282,8 @@ class Worker:
             self.fail(f"{self._runs.abandoned} timed-out functions could not be stopped")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_WAIT_SECONDS:
             self.fail("the database is unavailable or not migrated, and a --burst worker does not keep retrying")
+        if self._burst and now > self._prober.unhealthy_since + BURST_WAIT_SECONDS:
+            self.fail("functions cannot use the database, and a --burst worker does not keep retrying")
         if self._runs.dispatcher.is_stuck:
             self.fail("a timed-out function is blocking the event loop")
 
@@ -288,6 +301,7 @@ class Worker:
     def _settle_remaining(self, execute: Execute) -> None:
         settler, deadline = self._settler, monotonic() + FINAL_WRITE_SECONDS
         self._runs.collect_ended_runs()
+        self._prober.finish()
         while self._runs.endings and monotonic() < deadline:
             self._waker.sleep_until(
                 lambda: NOW if settler.has_finished_job else min(settler.due_at(at_once=True), deadline)
@@ -301,7 +315,7 @@ class Worker:
         self._leases.renew(self._session.execute)
 
     def _write_resources(self) -> None:
-        self.registration.update_slots(self._session.execute, self._runs.dispatcher.slots)
+        self.registration.update_slots(self._session.execute, self._runs.dispatcher.slots, is_healthy=self.is_healthy)
         self.registration.update_memory(self._session.execute, self.children)
 
     def _duty_for(self, service: Service) -> Duty:
@@ -332,7 +346,7 @@ class Worker:
     def _check_burst(self) -> None:
         if self._burst is None or self._claims.rechecks_left or self._releaser.is_waiting:
             return
-        if any(service.is_waiting for service in self.services):
+        if not self.is_healthy or any(service.is_waiting for service in self.services):
             return
         if self._burst.has_skipped_tasks(self._session.execute):
             self._claims.pause(LOCK_POLL_SECONDS)
@@ -344,6 +358,11 @@ class Worker:
         self._leases.renew_all(self._session.execute)
         self._runs.resume()
         self._claims.reset()
+        self._prober.reconnected()
+
+    def _on_health(self, problem: str) -> None:
+        self._claims.set_health(is_healthy=not problem)
+        self.heartbeat_file.report(problem)
 
     def _on_disconnected(self, error: Disconnected) -> None:
         """Stop starting runs, mark the leases as at risk, and keep the outcomes until the database is back."""
@@ -365,6 +384,7 @@ class Worker:
         self._drain.request()
         self.exit_deadline.start()
         self._claims.stop()
+        self._prober.hurry()
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
         self._waker.wake()
@@ -427,6 +447,11 @@ class Worker:
         return self._drain.signals > 0
 
     @property
+    def is_healthy(self) -> bool:
+        """False while the worker claims nothing because its functions cannot use the database."""
+        return self._prober.is_healthy
+
+    @property
     def has_had_tasks(self) -> bool:
         return self._runs.total > 0
 
@@ -442,6 +467,7 @@ class Worker:
             silent_seconds=max(monotonic() - self.heartbeat_file.last_iteration_at, 0.0),
             has_database=self._session.is_open,
             is_draining=self._drain.is_requested,
+            is_healthy=self.is_healthy,
         )
 
     def rescued(self, rescued: list[RescuedTask]) -> None:

@@ -21,7 +21,7 @@ from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import cutoff, execution, stacks, timeouts
 from django_dhara.run.announcements import HeldException
 from django_dhara.run.state import Reporter, Run, Stop
-from django_dhara.states import HandedBack, Outcome
+from django_dhara.states import Discarded, Failed, HandedBack, Outcome
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.claim.prefetch import Demand, Load, UnknownFunctions
 from django_dhara.worker.control.waker import Waker
@@ -225,6 +225,7 @@ class ClaimedRuns:
         self._move(run, Phase.LOST if self.phase_of(run) in (Phase.ACTIVE, Phase.OVERDUE) else Phase.DONE)
         run.stop_reasons |= {Stop.LEASE_LOST}
         self.endings.pop(run, None)
+        self.endings.decide(run)
         if run.cutoff is None:
             error = LeaseLost(f"this run of task {run.claim.id} has lost its lease, and must stop")
             cutoff.cut_off(run, error, self.dispatcher.cancel)
@@ -276,6 +277,10 @@ class ClaimedRuns:
     def resume(self) -> None:
         """suspended -> ended. The tasks are handed back, since they may have been canceled or paused by now."""
         self._hand_back(self._in_phase(Phase.SUSPENDED))
+
+    def hand_back_waiting(self) -> None:
+        """active -> ended, for the runs that have not started."""
+        self._hand_back(self.dispatcher.take_back())
 
     def drain(self) -> None:
         """Hand back the tasks that have not started, and notify running functions that the worker is stopping."""
@@ -391,11 +396,19 @@ class Endings(dict[Run, Ending]):
         self.waiting_since = 0.0
         #: How often the write of a very large outcome has taken too long.
         self._timeouts: Counter[Run] = Counter()
+        #: The runs whose outcomes wait for the `Prober`, with the databases whose errors they have met.
+        self.undecided: dict[Run, frozenset[str]] = {}
 
     def add(self, run: Run, ending: Ending) -> None:
         if not self:
             self.waiting_since = monotonic()
         self[run] = ending
+        if isinstance(outcome := ending.outcome, (Failed, Discarded)) and outcome.error.databases:
+            self.undecided[run] = outcome.error.databases
+
+    def decide(self, run: Run) -> None:
+        """Stop holding the run's outcome back for a probe."""
+        self.undecided.pop(run, None)
 
     def take(self, run: Run) -> Ending:
         """Remove an outcome that the database has accepted or rejected, and reset `waiting_since`."""

@@ -113,7 +113,8 @@ class Settler:
             at_once: do not wait for more runs to end.
         """
         unwritten_count = len(self._runs.endings) - sum([len(runs) for _, runs in self._jobs])
-        if self._jobs and not unwritten_count:
+        unwritten_count -= len(self._runs.endings.undecided)
+        if not unwritten_count:
             return inf
         if self._jobs and not at_once and (unwritten_count < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + RETRY_SECONDS)  # the settle thread may be waiting for a lock
@@ -139,8 +140,8 @@ class Settler:
             return
         self._settle_at = now + RETRY_SECONDS
         self._logs_runs = log_lines.RUN_ENDED.is_enabled
-        in_settle_thread = {run for _, runs in self._jobs for run in runs}
-        runs = select_batch(endings, now, without=in_settle_thread, most=self._batch_size.size)
+        left_out = {run for _, runs in self._jobs for run in runs} | endings.undecided.keys()
+        runs = select_batch(endings, now, without=left_out, most=self._batch_size.size)
         if self._reports.has_progress_for(runs):
             self._reports.write(execute)
             # Progress cannot be stored once the task has ended, so an outcome waits until its progress is written.

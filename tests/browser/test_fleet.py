@@ -33,6 +33,15 @@ def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
     assert LogEntry.objects.count() == 2
 
 
+def test_the_overview_leads_to_an_unhealthy_worker(browse, fleet):
+    Worker.objects.filter(pk=BUSY).update(concurrency=0)
+    with browse() as page:
+        page.goto("/admin/dhara/")
+        page.wait_for_selector("text=1 worker is unhealthy and cannot run tasks")
+        page.locator("tr", has_text="Unhealthy").get_by_role("link").click()
+        page.wait_for_selector("text=This worker is alive, but cannot run tasks.")
+
+
 def test_a_page_that_is_out_of_date_pauses_nothing_twice(browse, fleet):
     with browse() as page:
         page.goto(QUEUES)

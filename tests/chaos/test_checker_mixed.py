@@ -39,6 +39,7 @@ from tests.chaos.mixed.capabilities import (
     tenants,
     tidiness,
     timeouts,
+    unhealthy,
     unique,
     wakeups,
 )
@@ -733,6 +734,21 @@ def a_task_falls_back_to_the_default_shard(s, wrong):
 @breaks(shards.a_task_commits_with_the_task_that_enqueued_it)
 def an_enqueue_commits_outside_the_transaction_of_its_shard(s, wrong):
     s.add("a", shards.bill).run("a").add("b", shards.remind, bill="a", joins=not wrong)
+
+
+def locked_out(s, function):
+    s.add("a", function).start("a").event("end", id="a", lease=1, is_outage=True)
+    return s.event("probe refused", id="a", lease=1)
+
+
+@breaks(unhealthy.a_refused_worker_costs_no_attempt)
+def a_task_pays_for_its_worker(s, wrong):
+    locked_out(s, unhealthy.locked_out).change("a", "PENDING", verb="settle", failures=int(wrong))
+
+
+@breaks(unhealthy.a_single_attempt_is_not_repeated)
+def an_unhealthy_worker_repeats_a_single_attempt(s, wrong):
+    locked_out(s, unhealthy.locked_out_once).change("a", "PENDING" if wrong else "DEAD", verb="settle")
 
 
 @breaks(tidiness.tables_empty)

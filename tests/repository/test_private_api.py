@@ -115,6 +115,16 @@ def callers():
 # ----------------------------------------------------------------------------------------------- Django's connections
 
 
+@relies_on("Django", "django.db.utils.DatabaseErrorWrapper co_name", "database/probe.py")
+def test_a_database_error_is_raised_by_an_object_that_knows_its_connection():
+    """A worker must know which database to probe, and the error itself does not say."""
+    from django_dhara.database.probe import find_failed_databases
+
+    with pytest.raises(django.db.OperationalError) as raised, connection.wrap_database_errors:
+        raise psycopg.OperationalError
+    assert "default" in find_failed_databases(raised.value)
+
+
 @relies_on("Django", "in_atomic_block autocommit get_autocommit", "*")
 def test_a_connection_knows_whether_it_is_in_a_transaction(own):
     """Much depends on whether the caller has a transaction, and Django has no public way to ask."""

@@ -11,11 +11,13 @@ import pytest
 from django_dhara.compat import task_backends
 from django_dhara.run import execution, stacks
 from django_dhara.run.executors import PlainExecutor
-from django_dhara.states import Completed, Failed
+from django_dhara.states import Completed, Error, Failed
+from django_dhara.worker.claims import ClaimCoordinator
 from django_dhara.worker.runs import NEXT_PHASES, WITH_LEASE, WITH_SLOT, ClaimedRuns, IllegalTransition, Phase
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 
+FAILED = Failed(Error("", "", "", ""), 0)
 EVENTS = (
     "import",
     "start",
@@ -40,8 +42,8 @@ class ManualExecutor(PlainExecutor):
 def runs(monkeypatch):
     monkeypatch.setattr("django_dhara.worker.dispatcher.ThreadExecutor", ManualExecutor)
     monkeypatch.setattr(stacks, "run_in_thread", lambda call: call())
-    monkeypatch.setattr(execution, "time_out", lambda run, place: (Failed(None, 0), TimeoutError()))
-    monkeypatch.setattr(execution, "interrupt", lambda run: Failed(None, 0))
+    monkeypatch.setattr(execution, "time_out", lambda run, place: (FAILED, TimeoutError()))
+    monkeypatch.setattr(execution, "interrupt", lambda run: FAILED)
     backend, waker = task_backends["default"], Mock(handles_signals=False, is_asleep=False, wake=lambda: None)
     with closing(ClaimedRuns(WORKER, backend, backend.settings, Mock(), waker=waker, fail=pytest.fail)) as runs:
         yield runs
@@ -81,6 +83,13 @@ def test_a_run_gets_one_outcome_unless_it_loses_its_lease_and_always_frees_its_s
         assert (phase, len(written), runs.abandoned) == (Phase.DONE, 0 if run.lost else 1, 0), events
         assert not (run.abandoned and Completed("null") in written), events
     assert seen == NEXT_PHASES
+
+
+def test_an_unhealthy_worker_hands_back_its_prefetched_tasks(runs, execute):
+    runs.take(claim(execute, a_task(), WORKER), inf)
+    claims = ClaimCoordinator(WORKER, Mock(), task_backends["default"].settings, runs, Mock(), Mock())
+    claims.set_health(is_healthy=False)
+    assert [ending.outcome.verb for ending in runs.endings.values()] == ["hand back"]
 
 
 def test_a_run_without_an_outcome_cannot_be_settled(runs, execute):

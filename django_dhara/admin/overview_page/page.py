@@ -34,6 +34,7 @@ from django_dhara.humanize import (
     localize_decimal,
 )
 from django_dhara.models import Queue
+from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
 from django_dhara.tasks.shards import database_of
@@ -201,9 +202,9 @@ def _idle_ready_detail(overview: Overview) -> str:
 
 
 def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:
-    labels = {"late": _("%s late"), "lost": _("%s lost"), "draining": _("%s draining")}
-    counts = Counter(worker.status for worker in workers)
-    return ", ".join(text % counts[status] for status, text in labels.items() if counts[status])  # type: ignore[index]
+    labels = {"unhealthy": _("%s unhealthy"), "late": _("%s late"), "lost": _("%s lost"), "draining": _("%s draining")}
+    counts = Counter("unhealthy" if is_unhealthy(worker) else worker.status for worker in workers)
+    return ", ".join(text % counts[status] for status, text in labels.items() if counts[status])
 
 
 def _history_cards(history: History, links: Links) -> Iterator[Card]:

@@ -12,8 +12,9 @@ from django.utils.translation import ngettext
 
 from django_dhara.admin.links import Links, link_or_text
 from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format_name, worker_name
-from django_dhara.admin.worker_pages.profile import badge
+from django_dhara.admin.worker_pages.profile import worker_badge
 from django_dhara.humanize import format_capped_count, format_number, format_rate, format_short_time
+from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.stats import DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
 
 #: The maximum number of rows in a table, and the maximum displayed length of a function's path.
@@ -149,12 +150,12 @@ def _format_failures(tally: Tally, url: str) -> SafeString | str:
 def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Links) -> Table:
     history = overview.past
     rows = []
-    for worker in sorted(workers, key=lambda info: (info.lives, info.host, info.pid)):
+    for worker in sorted(workers, key=lambda info: (info.lives, not is_unhealthy(info), info.host, info.pid)):
         tally = history.workers.get(worker.id, Tally()) if history else Tally()
         rows.append(
             [
                 Cell(worker_name(worker, links.worker(worker.id)), "dhara-first"),
-                Cell(badge(worker.status.upper())),
+                Cell(worker_badge(worker)),
                 Cell(f"{format_number(worker.busy)}/{format_number(worker.concurrency)}", "dhara-figure"),
                 Cell(format_number(tally.runs), "dhara-figure dhara-spare"),
                 Cell(format_number(tally.failed), "dhara-figure dhara-spare"),

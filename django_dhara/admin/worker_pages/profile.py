@@ -13,8 +13,13 @@ from django.utils.translation import ngettext
 
 from django_dhara.admin.text import age_html, colored_label, format_name, host_and_pid, relative_time_html, visible
 from django_dhara.humanize import format_number
-from django_dhara.operate.fleet import Status
+from django_dhara.operate.fleet import Status, is_unhealthy
 from django_dhara.stats import Tally
+
+
+def worker_badge(worker: Any) -> SafeString:
+    """Return the label for a worker's status, or for its being unhealthy."""
+    return colored_label("dead", "!", _("Unhealthy")) if is_unhealthy(worker) else badge(worker.status.upper())
 
 
 def badge(status: str) -> SafeString:
@@ -33,6 +38,12 @@ def describe_status(worker: Any) -> Iterator[SafeString | str]:
     """Yield sentences that describe the worker's status."""
     heartbeat_age = age_html(worker.heartbeat_at, worker.now)
     match worker.status:
+        case Status.ALIVE if is_unhealthy(worker):
+            yield _(
+                "This worker is alive, but cannot run tasks. Either its new database connections are refused or "
+                "read-only, or its child processes have not started."
+            )
+            yield _("The reason is in the worker's log.")
         case Status.ALIVE:
             yield format_html(_("This worker is alive. Its last heartbeat was {} ago."), heartbeat_age)
         case Status.DRAINING:

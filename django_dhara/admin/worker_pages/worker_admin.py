@@ -29,7 +29,6 @@ from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import age_html, relative_time_html, visible, worker_name
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.admin.worker_pages.profile import (
-    badge,
     describe_status,
     detail_rows,
     format_memory,
@@ -37,6 +36,7 @@ from django_dhara.admin.worker_pages.profile import (
     format_run_counts,
     format_slots,
     format_uptime,
+    worker_badge,
 )
 from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE
 from django_dhara.humanize import format_number
@@ -132,7 +132,7 @@ class WorkerAdmin(DetailAdmin):
             last_seen = relative_time_html(worker.stopped_at, worker.now)
         else:
             last_seen = format_html(_("last seen {} ago"), age_html(worker.heartbeat_at, worker.now))
-        return format_html('{} <span class="dhara-quiet">{}</span>', badge(worker.status), last_seen)
+        return format_html('{} <span class="dhara-quiet">{}</span>', worker_badge(worker), last_seen)
 
     @admin.display(description=gettext_lazy("worker"))
     def worker_(self, worker: Any) -> SafeString:
@@ -221,7 +221,7 @@ class WorkerAdmin(DetailAdmin):
                 "A supervisor such as systemd or Kubernetes then starts new ones. Without a supervisor, they are not "
                 "replaced."
             ),
-            subjects=[(badge(worker.status), worker_name(worker), format_queues(worker)) for worker in workers],
+            subjects=[(worker_badge(worker), worker_name(worker), format_queues(worker)) for worker in workers],
             button=_("Yes, drain"),
             **extra_context,
         )
@@ -289,8 +289,8 @@ class WorkerAdmin(DetailAdmin):
         return {
             "title": worker.name,
             "database": worker.database,
-            "badge": badge(worker.status),
-            "is_in_trouble": worker.status in (Status.LATE, Status.LOST),
+            "badge": worker_badge(worker),
+            "is_in_trouble": worker.status in (Status.LATE, Status.LOST) or fleet.is_unhealthy(worker),
             "status_sentences": describe_status(worker),
             "buttons": [
                 (LABELS[verb], self.object_url(worker.pk, verb.lower()), verb in pending_verbs)

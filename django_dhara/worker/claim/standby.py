@@ -43,7 +43,7 @@ CPU_FRACTION, CPU_SAMPLE_SECONDS = 0.5, 0.02
 
 _COUNT_GROUP = """/* dhara:group */
 SELECT count(*) FROM dhara_worker AS me JOIN dhara_worker AS other USING (backend)
-WHERE me.id = %(worker)s AND other.stopped_at IS NULL AND other.draining_at IS NULL
+WHERE me.id = %(worker)s AND other.stopped_at IS NULL AND other.draining_at IS NULL AND other.concurrency > 0
       AND other.heartbeat_at > statement_timestamp() - make_interval(secs => other.lease_seconds)
       AND other.queues @> me.queues AND other.queues <@ me.queues
       AND other.exclude_queues @> me.exclude_queues AND other.exclude_queues <@ me.exclude_queues

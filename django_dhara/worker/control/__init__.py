@@ -1,6 +1,7 @@
 """The life of the worker process itself; see `worker/loop.py`.
 
 reconnect.py     connects and reconnects
+prober.py        stops the claims while functions cannot use the database
 registration.py  the worker's row in the database
 waker.py         wakes the control loop
 commands.py      commands to this worker, such as cancel and drain

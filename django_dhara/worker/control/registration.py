@@ -96,14 +96,15 @@ class Registration:
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
-    def update_slots(self, execute: Execute, slots: int) -> None:
+    def update_slots(self, execute: Execute, slots: int, *, is_healthy: bool = True) -> None:
         """Update the stored number of plain (non-async) functions that can run at once, if it has changed.
 
-        Child processes that hang during startup do not count.
+        Child processes that hang during startup do not count. An unhealthy worker stores 0.
         """
+        slots = slots if is_healthy else 0
         if slots == self._slots:
             return
-        if slots < (self._options.slots if self._slots is None else self._slots):
+        if is_healthy and slots < (self._options.slots if self._slots is None else self._slots):
             log_lines.CHILDREN_LATE.log_throttled("", worker=self.name, ready=slots, processes=self._options.slots)
         self._slots = None
         execute(_UPDATE_SLOTS, {"id": self._id, "slots": slots})

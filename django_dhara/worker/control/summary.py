@@ -27,6 +27,7 @@ class WorkerState(NamedTuple):
     silent_seconds: float
     has_database: bool
     is_draining: bool
+    is_healthy: bool = True
 
 
 class Summary:

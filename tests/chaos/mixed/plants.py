@@ -112,6 +112,11 @@ def _failures_are_not_replayed():
     _module("steps.running.step_failures").Failures._store = lambda *arguments: None
 
 
+@plant("tasks pay for unhealthy workers", "unhealthy")
+def _tasks_pay_for_unhealthy_workers():
+    _module("worker.control.prober").Prober._may_repeat = lambda *arguments: False
+
+
 @plant("messages wake no task", "left")
 def _messages_wake_no_task():
     _replace("steps.messages", "_SEND", "wakes = true", "wakes = false")

@@ -1,0 +1,203 @@
+"""Makes a worker stop claiming while its functions cannot use the database, although its own session may still work.
+
+An error does not tell whether the task or the worker is at fault. So after a database error, the outcome of the run
+waits for a *probe*: a new connection, which another thread opens. If that is refused or read-only, the run counts as
+interrupted, and the worker is *unhealthy* until a probe succeeds.
+
+Only the queue's database and the default one are probed. Any other is like an external service: the tasks that need it
+fail and are retried, and must not hold up the rest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from threading import Thread
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from django_dhara.conf import Options
+from django_dhara.database import probe
+from django_dhara.database.sql import Execute
+from django_dhara.run.state import Run
+from django_dhara.states import Failed, Interrupted
+from django_dhara.telemetry import log_lines
+from django_dhara.worker.control.waker import NEVER, NOW
+
+if TYPE_CHECKING:
+    from django_dhara.worker.runs import ClaimedRuns
+
+#: The shortest time between two probes of a database.
+PROBE_SECONDS = 1.0
+#: The longest time that an outcome waits for a probe, normally and in a worker that is stopping.
+MAX_WAIT_SECONDS, STOPPING_WAIT_SECONDS = 15.0, 2.0
+#: After this many lease periods of refusals, the worker considers whether waiting can help.
+REVIEW_LEASES = 2
+#: The worker waits for this many lease periods at most for a database that does not hold its queue.
+MAX_OTHER_LEASES = 10
+
+
+class Prober:
+    """Decides whether a worker is healthy, and whether a run that has met a database error uses an attempt.
+
+    Args:
+        worker: the worker's name.
+        on_change: called with the worker's problem when one begins, and with "" when it has ended.
+        fail: called with a reason if only a restart can help.
+    """
+
+    def __init__(
+        self,
+        worker: str,
+        options: Options,
+        runs: ClaimedRuns,
+        *,
+        wake: Callable[[], None],
+        on_change: Callable[[str], None],
+        fail: Callable[[str], None],
+    ) -> None:
+        self._worker, self._options, self._runs, self._on_change, self._fail = worker, options, runs, on_change, fail
+        self._own = _Database(options.database, wake)
+        self._databases = [self._own]
+        if options.database != DEFAULT_DB_ALIAS and connections[DEFAULT_DB_ALIAS].vendor == "postgresql":
+            self._databases.append(_Database(DEFAULT_DB_ALIAS, wake))
+        self._max_wait = MAX_WAIT_SECONDS
+        self._tick_at = self._review_at = NEVER
+        #: When the worker became unhealthy, by the monotonic clock.
+        self.unhealthy_since = NEVER
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.unhealthy_since == NEVER
+
+    @property
+    def due_at(self) -> float:
+        return NOW if any(database.answers for database in self._databases) else self._tick_at
+
+    def tick(self) -> None:
+        """Read the results of probes, decide the outcomes that wait for them, and start the next probes."""
+        undecided = self._runs.endings.undecided
+        if not undecided and self.due_at == NEVER:
+            return
+        for database in self._databases:
+            database.read_answer()
+        self._update_health()
+        wanted = {database for database in self._databases if database.refusal}
+        for run in list(undecided):
+            wanted.update(self._decide(run))
+        self._tick_at = min([database.probe_if_due() for database in wanted], default=NEVER)
+
+    def _decide(self, run: Run) -> list[_Database]:
+        """Let the run's outcome be written, or return the databases whose probes it still needs."""
+        ending, aliases = self._runs.endings[run], self._runs.endings.undecided[run]
+        outcome, ended = ending.outcome, ending.ended or NOW
+        databases = [each for each in self._databases if each is self._own or each.alias in aliases]
+        databases = [each for each in databases if not each.is_given_up]
+        if any(each.refusal or each.refused_at >= ended for each in databases):
+            if isinstance(outcome, Failed) and not outcome.must_count and self._may_repeat(run):
+                self._runs.replace_ending(run, ending._replace(outcome=Interrupted(outcome.error)))
+        elif (
+            unknown := [each for each in databases if each.worked_at < ended]
+        ) and monotonic() < ended + self._max_wait:
+            return unknown
+        self._runs.endings.decide(run)
+        return []
+
+    def _may_repeat(self, run: Run) -> bool:
+        """The last interruption would make the task DEAD, although it may have attempts left."""
+        has_budget = run.claim.interrupted + 1 < self._options.max_interrupted
+        return has_budget and run.claim.max_attempts > 1 and run.survives_loss
+
+    def _update_health(self) -> None:
+        refusals = [(each.alias, each.refusal) for each in self._databases if each.refusal and not each.is_given_up]
+        if refusals and self.is_healthy:
+            alias, refusal = refusals[0]
+            log_lines.WORKER_UNHEALTHY.log(worker=self._worker, database=alias, reason=refusal.reason)
+            self.unhealthy_since = monotonic()
+            self._postpone_review()
+            self._on_change(f"cannot use the database '{alias}'")
+        elif not refusals and not self.is_healthy:
+            log_lines.WORKER_RESUMES.log(worker=self._worker)
+            self.unhealthy_since = self._review_at = NEVER
+            self._on_change("")
+
+    def review(self, execute: Execute) -> None:
+        """End a wait that might never end by itself. This is not called during an outage."""
+        if monotonic() < self._review_at:
+            return
+        self._postpone_review()
+        is_full = probe.is_full(execute)
+        is_long = monotonic() > self.unhealthy_since + MAX_OTHER_LEASES * self._options.lease_seconds
+        for database in self._databases:
+            if is_full:
+                database.forget_refusal()  # the worker's own pool may hold the connections, and then functions can run
+            elif database.refusal and database.refusal.asked_for_password:
+                self._fail(f"the database '{database.alias}' rejects its login, and only a restart reads new settings")
+            elif database.refusal and database is not self._own and is_long:
+                database.is_given_up = True
+
+    def _postpone_review(self) -> None:
+        self._review_at = monotonic() + REVIEW_LEASES * self._options.lease_seconds
+
+    def reconnected(self) -> None:
+        """The worker has just written on a new connection, so it need not wait for a probe after an outage."""
+        self._own.forget_refusal()
+        self._update_health()
+
+    def hurry(self) -> None:
+        """Called when the worker begins to stop, from any thread."""
+        self._max_wait = STOPPING_WAIT_SECONDS
+
+    def finish(self) -> None:
+        """Decide the remaining outcomes by what is known now."""
+        self._max_wait = 0.0
+        self.tick()
+
+
+class _Database:
+    """The probes of one database. Their threads only append to `answers`. All times use the monotonic clock."""
+
+    def __init__(self, alias: str, wake: Callable[[], None]) -> None:
+        self.alias, self._wake = alias, wake
+        self.answers: deque[probe.Refusal | None] = deque()
+        #: The result of the last probe, if that has failed.
+        self.refusal: probe.Refusal | None = None
+        #: When the last successful probe began, and when the last failed one ended.
+        self.worked_at = self.refused_at = -NEVER
+        #: True if the worker no longer waits for this database. That lasts until a probe succeeds.
+        self.is_given_up = False
+        self._started_at = self._forgotten_at = -NEVER
+        self._is_probing = False
+
+    def probe_if_due(self) -> float:
+        """Start a probe, unless one is running or it is too soon. Return when to call this again."""
+        now = monotonic()
+        if not self._is_probing and now >= self._started_at + PROBE_SECONDS:
+            self._started_at = now
+            try:
+                Thread(target=self._probe, name="dhara-probe", daemon=True).start()
+                self._is_probing = True
+            except RuntimeError as error:
+                log_lines.PROBE_NOT_STARTED.log_throttled(self.alias, database=self.alias, reason=error)
+        return (now if self._is_probing else self._started_at) + PROBE_SECONDS
+
+    def _probe(self) -> None:
+        self.answers.append(probe.probe(self.alias, "dhara probe"))
+        self._wake()
+
+    def read_answer(self) -> None:
+        if not self.answers:
+            return
+        refusal, self._is_probing = self.answers.popleft(), False
+        if refusal is None:
+            self.worked_at, self.is_given_up = self._started_at, False
+        elif self._started_at < self._forgotten_at:  # out of date, except for the runs that had ended by then
+            self.refused_at, refusal = self._forgotten_at, None
+        else:
+            self.refused_at = monotonic()
+        self.refusal = refusal
+
+    def forget_refusal(self) -> None:
+        self.refusal, self._forgotten_at = None, monotonic()

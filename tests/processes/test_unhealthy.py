@@ -1,0 +1,199 @@
+"""A worker whose functions cannot use the database stops claiming, and their tasks keep their attempts."""
+
+import json
+import signal
+from contextlib import closing
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from example_project.localdb.place import PROJECT
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import Crew, free_port, url_of
+from tests.support.webhook import Webhook
+
+#: Each fault with the change of the role that causes it, the one that ends it, and the reason in the worker's log.
+FAULTS = {
+    "password": ("PASSWORD 'new'", "PASSWORD 'old'", "password authentication failed"),
+    "read-only": ("SET default_transaction_read_only = on", "RESET ALL", "new connections are read-only"),
+    "full": ("CONNECTION LIMIT 1", "CONNECTION LIMIT -1", "too many connections"),
+}
+LAST_ATTEMPT = {"failures": 4, "max_attempts": 5}
+STOPPED, RESUMED = "has stopped claiming", "is claiming tasks again"
+
+
+class Site(Crew):
+    """Workers that log in with a password, as a role that can be damaged. Their open sessions keep working."""
+
+    def damage(self, fault):
+        self.database.rows(f"ALTER ROLE site {FAULTS[fault][0]}")
+
+    def repair(self, fault):
+        self.database.rows(f"ALTER ROLE site {FAULTS[fault][1]}")
+
+    def add(self, name, *args, **columns):
+        return self.database.add(name, *args, function=f"tests.app.unhealthy.{name}", **columns)
+
+    def after_run(self, task):
+        """Wait until a run has been counted. Return the task's state, failures and interruptions."""
+        statement = """SELECT state, failures, interrupted FROM dhara_task
+                       WHERE id = %s AND attempted_at IS NOT NULL AND state <> 'RUNNING'"""
+        return until(lambda: self.database.rows(statement, task))[0]
+
+    def completes(self):
+        until(lambda: self.database.states() == {"COMPLETED"})
+
+
+@pytest.fixture
+def site(server, tmp_path):
+    rows = server.database.rows
+    rules, rule = Path(server.database.value("SHOW hba_file")), "local all site scram-sha-256\n"
+    if rule not in rules.read_text():
+        rules.write_text(rule + rules.read_text())
+        rows("SELECT pg_reload_conf()")
+    rows("DROP ROLE IF EXISTS site")
+    rows("CREATE ROLE site LOGIN PASSWORD 'old' IN ROLE pg_read_all_data, pg_write_all_data")
+    url = url_of(server.parameters | {"user": "site:old"})
+    site = Site(tmp_path, server.database, DATABASE_URL=url, DHARA_LEASE_SECONDS=30, DHARA_BACKOFF_BASE_SECONDS=0.01)
+    yield site
+    site.end()
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("fault", FAULTS)
+def test_tasks_keep_their_attempts_until_the_worker_is_healthy_again(site, fault):
+    worker = site.start("--concurrency", "2", DHARA_TEST_DB="dhara", DHARA_TEST_DATABASE='{"CONN_MAX_AGE": 600}')
+    site.damage(fault)
+    tasks = [site.add("plain", **LAST_ATTEMPT) for _ in range(30)]
+    assert site.after_run(tasks[0]) == ("PENDING", 4, 1)
+    worker.says(STOPPED, FAULTS[fault][2])
+    until(lambda: site.database.states() == {"PENDING"})
+    late = site.add("plain", max_attempts=1, priority=9)
+    for_as_long_as(1.2, lambda: site.database.task(late)["lease"] == 0)
+    site.repair(fault)
+    site.completes()
+    assert site.database.effects() == 31
+    worker.says(RESUMED)
+
+
+@pytest.mark.parametrize(("fault", "flags"), [("password", ()), ("read-only", ("--processes", "1"))])
+def test_no_kind_of_run_uses_an_attempt(site, fault, flags):
+    site.start(*flags, DHARA_REUSE_CONNECTIONS=0)
+    for name in ("wrapped", "coroutine", "atomic", "durable"):
+        site.damage(fault)
+        assert site.after_run(site.add(name, **LAST_ATTEMPT)) == ("PENDING", 4, 1), name
+        site.repair(fault)
+        site.completes()
+        assert site.database.effects(name) == 1
+    assert not site.database.effects("undone")
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
+def test_a_task_that_must_not_be_repeated_uses_its_attempt(site, flags):
+    worker = site.start(*flags, DHARA_REUSE_CONNECTIONS=0)
+    cases = [
+        ("plain", {"max_attempts": 1}, ("DEAD", 1, 0)),
+        ("plain", {**LAST_ATTEMPT, "interrupted": 19}, ("DEAD", 5, 19)),
+        *((name, LAST_ATTEMPT, ("DEAD", 5, 0)) for name in ("fragile", "told", "retrying")),
+    ]
+    for number, (name, columns, expected) in enumerate(cases, 1):
+        site.damage("read-only")
+        assert site.after_run(site.add(name, **columns)) == expected, name
+        site.repair("read-only")
+        until(lambda number=number: worker.log.count(RESUMED) == number)
+
+
+def test_a_task_pays_for_its_own_errors(site):
+    worker = site.start()
+    tasks = [site.add("own_fault", **LAST_ATTEMPT) for _ in range(30)]
+    assert {site.after_run(task) for task in tasks} == {("DEAD", 5, 0)}
+    assert STOPPED not in worker.log
+
+
+def test_an_unhealthy_worker_says_so(site, server, tmp_path):
+    file, port = tmp_path / "heartbeat", free_port()
+    site.start("--heartbeat-file", str(file), "--metrics-port", str(port))
+
+    def signs():
+        with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+            metric = b"\ndhara_worker_healthy 0" in response.read()
+        row = site.database.value("SELECT concurrency = 0 FROM dhara_worker")
+        return {metric, row, "unhealthy" in json.loads(file.read_text())}
+
+    site.damage("password")
+    site.add("plain")
+    until(lambda: signs() == {True})
+    health = site.run("dhara_health", "--worker", **server.env)
+    assert health.ends() == 1
+    assert "cannot use the database" in health.log
+    site.repair("password")
+    until(lambda: signs() == {False})
+
+
+def test_a_healthy_worker_takes_over_and_sends_an_alert(site, server, tmp_path):
+    with closing(Webhook()) as webhook:
+        options = {"ALERT_WEBHOOK_URL": webhook.url, "ALERT_CHECK_SECONDS": 1, "ALERT_AFTER_SECONDS": 0}
+        (tmp_path / "alerting.py").write_text(f"from tests.settings import *\nDHARA = {options}")
+        env = {"DJANGO_SETTINGS_MODULE": "alerting", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
+        worker = site.start(**env)
+        site.damage("password")
+        site.add("plain")
+        worker.says(STOPPED)
+        site.start(**env, **server.env)
+        site.completes()
+        until(lambda: "unhealthy" in webhook.kinds("began"))
+
+
+def test_a_worker_with_an_old_password_exits(site):
+    worker = site.start(DHARA_LEASE_SECONDS=2)
+    site.damage("password")
+    task = site.add("plain", **LAST_ATTEMPT)
+    assert worker.ends() == 1
+    assert "only a restart" in worker.log
+    assert site.after_run(task) == ("PENDING", 4, 1)
+
+
+def test_a_worker_on_a_full_server_stays_and_tries_its_tasks_again(site):
+    worker = site.start(DHARA_LEASE_SECONDS=2)
+    site.damage("full")
+    task = site.add("plain")
+    until(lambda: site.database.task(task)["interrupted"] > 1 or not worker.lives)
+    assert worker.stop() == 0
+
+
+@pytest.mark.parametrize("ending", ["burst", "drain"])
+def test_a_worker_that_ends_leaves_the_task_its_attempt(site, tmp_path, ending):
+    task = site.add("gated", str(tmp_path / "go"), **LAST_ATTEMPT)
+    worker = site.start("--burst")
+    worker.says("at the gate")
+    site.damage("read-only")
+    if ending == "drain":
+        worker.signal(signal.SIGTERM)
+        until(lambda: site.database.value("SELECT draining_at FROM dhara_worker"))
+    (tmp_path / "go").touch()
+    assert worker.ends(30) == (ending == "burst")
+    assert site.after_run(task) == ("PENDING", 4, 1)
+
+
+def test_an_outage_uses_no_attempt(site, server, tmp_path):
+    worker = site.start()
+    task = site.add("gated", str(tmp_path / "go"), **LAST_ATTEMPT)
+    worker.says("at the gate")
+    server.stop()
+    (tmp_path / "go").touch()
+    worker.says(STOPPED)
+    server.start()
+    site.database = server.connect()
+    site.completes()
+    assert site.after_run(task) == ("COMPLETED", 4, 1)
+
+
+def test_besides_the_queues_database_only_the_default_one_stops_a_worker(site, server):
+    env = {"DJANGO_SETTINGS_MODULE": "tests.app.with_roles", "DHARA_TEST_QUEUE_USER": server.parameters["user"]}
+    worker = site.start("--skip-checks", **env)
+    site.damage("read-only")
+    assert site.after_run(site.add("plain", "other", **LAST_ATTEMPT)) == ("DEAD", 5, 0)
+    assert STOPPED not in worker.log
+    assert site.after_run(site.add("plain", **LAST_ATTEMPT)) == ("PENDING", 4, 1)
+    worker.says("cannot use the database default")

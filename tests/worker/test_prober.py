@@ -1,0 +1,113 @@
+"""The timing of probes, with a clock and threads that the tests control."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from django.db import IntegrityError, OperationalError
+
+from django_dhara.alerts import services
+from django_dhara.compat import task_backends
+from django_dhara.database import probe
+from django_dhara.lifecycle import Ending
+from django_dhara.states import Error, Failed
+from django_dhara.worker.control import prober
+from django_dhara.worker.runs import Endings
+
+REFUSED = probe.Refusal("refused")
+
+
+class Bench:
+    """A prober for a queue in a database of its own."""
+
+    def __init__(self, monkeypatch):
+        self.now, self.threads, self.refusals, self.endings = 100.0, [], {}, Endings()
+        monkeypatch.setattr(prober, "monotonic", lambda: self.now)
+        monkeypatch.setattr(prober, "Thread", lambda target, **_: Mock(start=lambda: self.threads.append(target)))
+        monkeypatch.setattr(probe, "probe", lambda alias, name: self.refusals.get(alias))
+        options = replace(task_backends["default"].settings, database="queue", lease_seconds=30)
+        runs = SimpleNamespace(endings=self.endings, replace_ending=self.endings.__setitem__)
+        self.prober = prober.Prober("w", options, runs, wake=Mock(), on_change=Mock(), fail=pytest.fail)
+
+    def fail(self, alias="queue"):
+        run = Mock(claim=Mock(interrupted=0, max_attempts=5))
+        self.now += 0.01
+        self.endings.add(run, Ending(None, 1, Failed(Error("", "", "", "", frozenset({alias})), 0), 0, self.now))
+        self.wait(0)
+        return run
+
+    def wait(self, seconds):
+        self.now += seconds
+        self.prober.review(lambda *_: [(False,)])
+        self.prober.tick()
+
+    def answer(self, **refusals):
+        self.refusals = refusals
+        while self.threads:
+            self.threads.pop()()
+        self.wait(0)
+
+    def verb(self, run):
+        return None if run in self.endings.undecided else self.endings[run].outcome.verb
+
+
+@pytest.fixture
+def bench(monkeypatch):
+    return Bench(monkeypatch)
+
+
+def test_probes_are_a_second_apart_and_an_earlier_one_does_not_blame_a_task(bench):
+    first, second = bench.fail(), bench.fail()
+    bench.answer()
+    assert (bench.verb(first), bench.verb(second), bench.threads) == ("fail", None, [])
+    bench.wait(1)
+    bench.answer(queue=REFUSED)
+    assert bench.verb(second) == "interrupt"
+
+
+def test_a_probe_that_hangs_does_not_hold_an_outcome_forever(bench):
+    run = bench.fail()
+    bench.wait(prober.MAX_WAIT_SECONDS)
+    assert (bench.verb(run), len(bench.threads)) == ("fail", 1)
+    bench.answer()
+    assert bench.prober.due_at == prober.NEVER
+
+
+def test_a_probe_from_before_a_reconnect_excuses_its_run_but_does_not_stop_the_worker(bench):
+    run = bench.fail()
+    bench.wait(1)
+    bench.prober.reconnected()
+    bench.answer(queue=REFUSED)
+    assert (bench.verb(run), bench.prober.is_healthy) == ("interrupt", True)
+
+
+@pytest.mark.parametrize(("alias", "verb"), [("queue", "interrupt"), ("default", "fail")])
+def test_only_the_queues_database_is_waited_for_without_a_limit(bench, alias, verb):
+    bench.fail(alias)
+    bench.answer(**{alias: REFUSED})
+    bench.wait(100)
+    assert not bench.prober.is_healthy
+    bench.wait(300)
+    run = bench.fail(alias)
+    bench.answer(**{alias: REFUSED})
+    assert (bench.verb(run), bench.prober.is_healthy) == (verb, verb == "fail")
+
+
+@pytest.mark.parametrize(("inner", "aliases"), [(OperationalError, {""}), (IntegrityError, set()), (OSError, set())])
+def test_a_database_error_is_found_in_groups_and_cycles(inner, aliases):
+    error = RuntimeError()
+    error.__cause__ = ExceptionGroup("", [error, inner()])
+    assert probe.find_failed_databases(error) == aliases
+
+
+@pytest.mark.parametrize("is_healthy", [True, False])
+def test_an_unhealthy_worker_sends_no_heartbeat_and_leaves_alerts_to_others(monkeypatch, is_healthy):
+    monkeypatch.setattr(services.web, "request", request := Mock())
+    monkeypatch.setattr(services.channels, "enabled", lambda: True)
+    monkeypatch.setattr(services.watch, "take_turn", take_turn := Mock(return_value=False))
+    alerter = services.Alerter("default", lambda: is_healthy)
+    for service in alerter, services.Heartbeat("url", is_burst=True, is_healthy=lambda: is_healthy):
+        service.tick(None)
+        service.finish(None)
+    assert request.called == (take_turn.call_args.args[1] < alerter._pause) == is_healthy
