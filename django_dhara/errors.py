@@ -14,6 +14,7 @@ DharaError
 ├── ShardError (ValueError)            calls that belong to no shard, or to different shards
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its lease
+├── NoFreeConnection                   an `async def` function has waited too long for a database connection
 ├── NotCommitted                       waiting for a task inside the transaction that enqueued it
 ├── WaitTimeout (TimeoutError)         `wait()`, `context.receive()` or `context.run()` has timed out
 ├── TaskFailed                         the task that `wait()` or `context.run()` waited for is DEAD or CANCELED
@@ -49,6 +50,7 @@ __all__ = [
     "InstanceMissing",
     "IsolationError",
     "LeaseLost",
+    "NoFreeConnection",
     "NotCommitted",
     "PayloadError",
     "PayloadTooLarge",
@@ -145,6 +147,10 @@ class UnknownFunction(DharaError, LookupError):
 
 class LeaseLost(DharaError):
     """A write was rejected because the run has lost its lease: its task was rescued, revived or canceled."""
+
+
+class NoFreeConnection(DharaError):
+    """None of a worker's `ASYNC_CONNECTIONS` became free within `ASYNC_CONNECTION_WAIT_SECONDS`."""
 
 
 class NotCommitted(DharaError):

@@ -69,6 +69,11 @@ class Options:
     max_memory_mb: int = number_field(0, at_least=0, at_most=10_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number_field(100, at_least=0, at_most=10_000)
+    #: Number of connections to each database that a worker's `async def` functions
+    #: [share](database.md#connections-of-async-functions); 0 means no bound, so each function may have its own.
+    async_connections: int = number_field(0, at_least=0, at_most=10_000)
+    #: How long a query waits for one of those connections before it raises `NoFreeConnection`.
+    async_connection_wait_seconds: float = number_field(30.0, at_least=0.01, at_most=86_400)
     #: Maximum number of tasks that a worker claims in advance. A worker prefetches only while its tasks finish quickly,
     #: and holds at most about 32 MB of prefetched arguments.
     max_prefetch: int = number_field(1000, at_least=0, at_most=10_000)

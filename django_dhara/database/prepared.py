@@ -53,6 +53,11 @@ def forget(raw: psycopg.Connection[Any]) -> bool:
     return cursors is None or not cursors.may_prepare
 
 
+def is_cached(cursor: psycopg.Cursor[Any]) -> bool:
+    """Whether this is one of the cursors that this module keeps open for as long as their connection."""
+    return isinstance(cursor, _Cursor)
+
+
 @lru_cache(maxsize=256)
 def number_parameters(statement: str) -> tuple[str, list[str]]:
     """Convert named parameters to $1, $2, ..., and return the new statement and the names in order.

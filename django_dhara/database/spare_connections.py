@@ -102,6 +102,13 @@ def keep_or_end(connection: Any) -> None:
     keep(connection)
 
 
+def make_room_for(connection: Any) -> None:
+    """Close a spare if this connection is about to open a session beside it, as it does before its first `keep`."""
+    if not commits.is_intercepted(connection, _take_or_connect) and (session := _take(connection.alias, {})):
+        _finish_reset(session, RESET_SECONDS)
+        session.raw.close()
+
+
 def close_all() -> None:
     """Close all spares."""
     _close_idle(float("inf"))

@@ -12,11 +12,13 @@ from typing import Any
 import psycopg
 from django.db import connections
 
-from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
+from django_dhara.health import connection_limits
+from django_dhara.health.connection_limits import OWN_CONNECTIONS
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.stats import current
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import can_store
@@ -242,35 +244,16 @@ CONNECTIONS_USED = ProblemType(
     "FROM pg_stat_activity\n"
     "GROUP BY 1, 2, 3 ORDER BY 4 DESC;",
 )  # fmt: skip
-#: PostgreSQL may hide the `backend_type` of other roles' sessions. Such sessions are counted as client connections,
-#: because nearly all sessions are of that type.
-_CONNECTIONS = f"""
-WITH session AS (
-    SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {sql.HIDDEN_SESSION}
-)
-SELECT 'max_connections' AS name,
-       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-           - coalesce(current_setting('reserved_connections', true), '0')::int AS max_allowed,
-       (SELECT count(*) FROM session)::int AS used
-UNION ALL
-SELECT 'the connection limit of role ' || rolname, rolconnlimit,
-       (SELECT count(*) FROM session WHERE usename = current_user)::int FROM pg_roles
-WHERE rolname = current_user AND rolconnlimit >= 0
-UNION ALL
-SELECT 'the connection limit of database ' || datname, datconnlimit,
-       (SELECT count(*) FROM session WHERE session.datname = current_database())::int FROM pg_database
-WHERE datname = current_database() AND datconnlimit >= 0
-"""
 _WORKER_CONNECTIONS_SQL = f"""
-SELECT coalesce(sum(concurrency + 3), 0)::int AS connections, count(*)::int AS workers FROM dhara_worker
-WHERE {current.is_alive_sql()}
+SELECT coalesce(sum(concurrency + {OWN_CONNECTIONS}), 0)::int AS connections, count(*)::int AS workers
+FROM dhara_worker WHERE {current.is_alive_sql()}
 """
 
 
 def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         return  # workers connect to the pooler, not directly to the server
-    for row in case.rows(_CONNECTIONS):
+    for row in connection_limits.read_limits(case.execute):
         if row.used >= row.max_allowed * case.limits.connection_share:
             description = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
             yield CONNECTIONS_USED.finding(description, used=row.used, most=row.max_allowed)
@@ -282,6 +265,40 @@ def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
                     f"but the limit is {row.max_allowed} ({row.name})"
                 )
                 yield TOO_FEW_CONNECTIONS.finding(description, wanted=demand.connections + 20, most=row.max_allowed)
+
+
+ASYNC_CONNECTIONS = ProblemType(
+    "dhara.D029", Severity.WARNING,
+    "Async functions may use up the connections",
+    "An `async def` function keeps its connection from its first query until it ends, unless ASYNC_CONNECTIONS makes "
+    "it share. When no connection is free, both task functions and web requests fail. The doctor counts the running "
+    "workers, or one if there is none. It reads ASYNC_CONCURRENCY and ASYNC_CONNECTIONS from its own settings and "
+    "environment.",
+    "Set ASYNC_CONNECTIONS in the backend's OPTIONS to a number that leaves room for your site, such as 10.\n"
+    "See docs/topics/database.md, Connections.",
+)  # fmt: skip
+
+
+def check_async_connections(case: DatabaseContext) -> Iterator[Finding]:
+    if case.session.is_pooled or case.needs_migration:
+        return
+    workers = [counts for backend in case.backend_contexts() for counts in _count_worker_connections(backend)]
+    for_others, for_coroutines = map(sum, zip(*workers, strict=True))
+    total, limit = for_others + for_coroutines, connection_limits.lowest_limit(case.execute)
+    if for_coroutines and for_others <= limit.max_allowed <= total:  # a bound cannot help if the others are too many
+        description = (
+            f"{format_count(len(workers), 'worker')} may open {total} connections, {for_coroutines} of them for async "
+            f"functions, but the limit is {limit.max_allowed} ({limit.name})"
+        )
+        yield ASYNC_CONNECTIONS.finding(description, connections=total, most=limit.max_allowed)
+
+
+def _count_worker_connections(backend: BackendContext) -> Iterator[tuple[int, int]]:
+    """Yield two numbers for each worker: the connections that are not for `async def` functions, and those that are."""
+    workers = [(worker.concurrency, worker.queues, worker.exclude) for worker in backend.alive]
+    for slots, queues, exclude in workers or [(backend.options.slots, (), ())]:
+        selection = QueueSelection(backend.alias, tuple(queues), tuple(exclude))
+        yield slots + OWN_CONNECTIONS, connection_limits.count_for_coroutines(backend.options, selection)
 
 
 POOLED = ProblemType(

@@ -21,6 +21,7 @@ Where it runs:
 
     executors.py         threads
     async_executor.py    the event loop; sync_threads.py and pace.py serve its `sync_to_async` calls
+    connection_bound.py  lets those calls share a bounded number of connections
     process_executor.py  the pool of children
     child_process.py     the worker's side of a child; child_main.py is the other side, and child_gate.py joins them
 

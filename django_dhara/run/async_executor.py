@@ -16,6 +16,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.urls import get_script_prefix, set_script_prefix
 
 from django_dhara.run import cutoff, execution, isolation, pace, stacks, sync_threads
+from django_dhara.run.connection_bound import BoundedThread, ConnectionBound
 from django_dhara.run.executors import (
     DoneCallback,
     Executor,
@@ -42,11 +43,12 @@ class AsyncExecutor(Executor):
         size: the number of functions that run at the same time.
         done: called with each finished run, on the event loop's thread or on the thread that the function borrowed.
         fail: called when the event loop's thread has crashed.
+        connections: the number of connections that the functions share, or 0 for no bound.
     """
 
     location = "event loop"
 
-    def __init__(self, size: int, done: DoneCallback, fail: FailCallback) -> None:
+    def __init__(self, size: int, done: DoneCallback, fail: FailCallback, connections: int = 0) -> None:
         super().__init__()
         self._size, self._done, self._fail = size, done, fail
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -57,6 +59,7 @@ class AsyncExecutor(Executor):
         self._loop_lock = threading.Lock()
         self._closed = False
         self._pace = pace.Pace()
+        self._bound = ConnectionBound(connections) if connections else None
         #: The functions whose latest run made no `sync_to_async` call.
         self._functions_without_threads: set[str] = set()
         self._next_check: asyncio.TimerHandle | None = None
@@ -171,7 +174,7 @@ class AsyncExecutor(Executor):
 
     def _start(self, run: Run) -> None:
         assert self._loop is not None
-        thread = BorrowedThread()
+        thread = BoundedThread(self._bound, run) if self._bound else BorrowedThread()
         self._contexts[run] = context = self._context.copy()
         task = self._loop.create_task(self._run(run, thread), context=context)
         self._tasks[run] = task

@@ -133,6 +133,7 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
         search = _cached_search if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search
         if search(text) and not text.startswith("/* dhara:step_"):  # a step changes settings only for its transaction
             setattr(self.db, "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
+            self.db.dhara_last_change = text
         result = execute(self, sql, *args, **kwargs)
         if self.db.in_atomic_block:
             _warn_if_transaction_ended(self.db)
@@ -386,14 +387,50 @@ def after_run(function: str, *, reuse: bool = False) -> None:
 def release_all(function: str, *, reuse: bool) -> None:
     """Like `after_run`, but also release persistent connections, because this thread may stay idle for a long time."""
     for connection in connections.all(initialized_only=True):
-        try:
-            _close_if_changed(connection, function, reuse=reuse)
-            if reuse and connection.connection is not None:
-                _close_routinely(connection, partial(spare_connections.keep, connection))
-            _force_close(connection)
-        except Exception:
-            _discard(connection)
+        _release(connection, function, reuse=reuse)
         connection.queries_log.clear()
+
+
+def release_if_unchanged(function: str, *, reuse: bool) -> str:
+    """Release this thread's connections to PostgreSQL in the middle of a run. The next query connects again.
+
+    If the function would lose anything that way, release none of them, and return what it would lose.
+    """
+    opened = [each for each in connections.all(initialized_only=True) if isinstance(each.connection, PsycopgConnection)]
+    if state := next(filter(None, map(_describe_needed_state, opened)), ""):
+        return state
+    for connection in opened:
+        _release(connection, function, reuse=reuse)
+    return ""
+
+
+def _describe_needed_state(connection: Any) -> str:
+    if state := _describe_leftover_state(connection):
+        return state
+    if connection.allow_thread_sharing:
+        return "a connection that is shared with another thread"
+    # The flags also cover a session that has broken. The function must get an error then, and not a new session.
+    has_path = getattr(connection, "dhara_has_path", False) and not _restores_path(connection)
+    return (
+        "a changed session" if has_path or getattr(connection, "dhara_altered", True) or _is_altered(connection) else ""
+    )
+
+
+def _restores_path(connection: Any) -> bool:
+    """Whether the latest `SET search_path` is that of django-tenants, which repeats it in each new session."""
+    schemas = getattr(connection, "search_path_set_schemas", False)  # None if the next query sets the path anyway
+    names = connection.dhara_last_change.partition("=")[2].split(",")
+    return schemas is None or schemas == [name.strip(" '\"") for name in names]
+
+
+def _release(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:
+    try:
+        _close_if_changed(connection, function, reuse=reuse)
+        if reuse and connection.connection is not None:
+            _close_routinely(connection, partial(spare_connections.keep, connection))
+        _force_close(connection)
+    except Exception:
+        _discard(connection)
 
 
 def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:

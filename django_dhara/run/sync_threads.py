@@ -10,7 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -77,6 +77,15 @@ class BorrowedThread(Executor):
         future.add_done_callback(_pending.discard)
         self._calls.put((future, call))
         return future
+
+    def call_in_between(self, function: Callable[[], None]) -> None:
+        """Run `function` after the pending calls, without counting it as a call. Any thread may use this method."""
+        if (calls := self._calls) is not None:
+            calls.put((Future(), function))
+
+    def awaiting_step(self) -> AbstractContextManager[None]:
+        """Wrap the coroutine of a step. The thread is then inside a call, but only waits for that coroutine."""
+        return nullcontext()
 
     def give_back(self, clean_up: Callable[[], None]) -> Future[None]:
         """Run `clean_up` after the calls that are still pending, and then let other functions borrow the thread.

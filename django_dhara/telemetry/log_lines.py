@@ -377,6 +377,12 @@ QUEUE_UNKNOWN = _worker_event(
     "Worker %(worker)s was given the queue '%(queue)s', but no task, function or setting uses it. "
     "Is it misspelled, or is a comma missing?",
 )
+ASYNC_CONNECTIONS = _worker_event(
+    "worker.async_connections",
+    WARNING,
+    "Worker %(worker)s may open %(connections)d connections, %(count)d of them for async functions, but the limit is "
+    "%(most)d (%(limit)s). Set ASYNC_CONNECTIONS to a number that leaves room for your site.",
+)
 CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
 WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")

@@ -156,6 +156,7 @@ BACKLOG = 200
 _NO_BURSTS = ("--exclude-queues", BURSTS)
 _CLOSES, _PREFETCHES = {"CHAOS_CONN_MAX_AGE": 0}, {"CHAOS_ASSUMED_SECONDS": 0.01}
 _PREPARES = {"DHARA_PREPARED_ENQUEUES": 1}
+_SHARES = {"DHARA_ASYNC_CONNECTIONS": 2}
 _LIMITED = {"DHARA_MAX_MEMORY_MB": 350, "DHARA_MAX_CHILD_MEMORY_MB": 130}
 _KILLS = {"kill worker": 4, "kill child": 2, "kill all": 1}
 _DATABASE = {"crash": 3, "crash long": 2, "crash backend": 1, "end sessions": 4, "end some sessions": 6}
@@ -406,7 +407,16 @@ PROFILES = {
                 ("--queues", BURSTS, "--processes", "2"),
                 ("--backend", EAST),
             ),
-            worker_env=(_CLOSES, _PREPARES, _LIMITED, _CLOSES | _PREFETCHES, _CLOSES, {}, _PREFETCHES, _PREPARES),
+            worker_env=(
+                _CLOSES | _SHARES,
+                _PREPARES | _SHARES,
+                _LIMITED,
+                _CLOSES | _PREFETCHES,
+                _CLOSES,
+                _SHARES,
+                _PREFETCHES,
+                _PREPARES,
+            ),
             env={"DJANGO_SETTINGS_MODULE": "tests.chaos.mixed.settings", "DHARA_SCHEDULE": 1},
             server={**audit.SETTINGS, "max_wal_size": "256MB"},
             floors={"F1": 1, "F2": 0.5, "F4": 1, "F5": 2},

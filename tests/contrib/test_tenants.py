@@ -98,6 +98,32 @@ def test_each_task_runs_in_the_schema_of_its_caller(shop, flags):
     assert lines[-1].count("There is no tenant with the schema 'deleted'") == 2
 
 
+MEETING = """
+arrived, everyone = [], asyncio.Event()
+
+@task(max_attempts=1)
+async def meets(caller):
+    await sync_to_async(note)(caller, "before")
+    arrived.append(caller)
+    if len(arrived) == 15:
+        everyone.set()
+    await everyone.wait()
+    await sync_to_async(note)(caller, "after")
+"""
+
+
+@pytest.mark.parametrize("limits_calls", [False, True])
+def test_coroutines_of_different_tenants_take_turns_on_one_connection(shop, limits_calls):
+    settings = SETTINGS.replace("HOOKS=", "ASYNC_CONNECTIONS=1, HOOKS=") + f"TENANT_LIMIT_SET_CALLS = {limits_calls}\n"
+    shop.release("new", settings, TASKS + MEETING, models=MODELS)
+    enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "[tasks.meets]")
+    shop.python("new", enqueue).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == [f"{schema} {[(schema, 'after', 5), (schema, 'before', 5)]}" for schema in SCHEMAS]
+
+
 @pytest.mark.parametrize("max_age", [0, 60])
 def test_tasks_of_different_tenants_share_a_connection(shop, max_age):
     tasks = TASKS.replace("[caller, kind]", "[caller, connection.connection.info.backend_pid]")

@@ -367,6 +367,16 @@ def test_django_takes_its_session_from_get_new_connection(own):
     close.assert_called_once_with()
 
 
+@relies_on("Django", "connect=", "run/connection_bound.py")
+def test_django_opens_each_session_in_connect(own):
+    """With ASYNC_CONNECTIONS, a function waits there for its turn."""
+    assert own.connect.__qualname__ == "BaseDatabaseWrapper.connect"
+    own.close()
+    with spy(own, "connect") as connect:
+        own.cursor().close()
+    connect.assert_called_once_with()
+
+
 @relies_on("Django", "_cursor queries_logged", "database/direct.py", optimization="direct statements")
 def test_cursors_come_from_one_method(own):
     """A statement skips the cursor only if no backend overrides that method, and no query log would miss it."""
@@ -978,6 +988,15 @@ def test_the_functions_that_swallow_errors_have_known_names(own):
     assert found == ["on_commit", "run_and_clear_commit_hooks", "send_robust"]
 
 
+@relies_on("psycopg", "__init__=", "run/connection_bound.py")
+def test_every_kind_of_cursor_is_initialized_by_one_method(own):
+    """A function does not give up a connection on which it has an open cursor."""
+    with mock.patch.object(psycopg.Cursor, "__init__", autospec=True, side_effect=psycopg.Cursor.__init__) as init:
+        for make in own.cursor, own.chunked_cursor, own.connection.cursor:
+            make().close()
+    assert init.call_count == 3
+
+
 @relies_on("psycopg", "co_name", "run/interrupts.py")
 def test_psycopg_cancels_a_query_that_is_interrupted_while_it_waits(own):
     """A canceled function is interrupted during a query only where psycopg leaves the connection usable."""
@@ -1125,6 +1144,17 @@ def test_psycopgs_own_loader_for_times_can_be_restored(own):
 
 
 # ----------------------------------------------------------------------------------- asgiref, pydantic, django-ninja
+
+
+@relies_on("asgiref", "asgiref.sync.AsyncToSync", "run/connection_bound.py")
+def test_a_thread_that_waits_for_a_coroutine_accepts_calls():
+    """That is how a function gives up its connection in the middle of an async step."""
+    from asgiref.sync import AsyncToSync
+
+    async def step():
+        return await asyncio.wrap_future(AsyncToSync.executors.current.submit(threading.get_ident))
+
+    assert AsyncToSync(step)() == threading.get_ident()
 
 
 @relies_on(

@@ -175,7 +175,7 @@ class StepMethods:
         With `atomic=True`, pass a synchronous function instead, because Django's transactions are synchronous.
         """
         _check_callable(name, function)
-        with nullcontext(function) if atomic else _as_sync(function) as call:
+        with nullcontext(function) if atomic else _as_sync(function, self._run.sync_context) as call:
             step = partial(self._steps.step, check_name(name), call, atomic=atomic, returns=returns, origin=function)
             return await self._in_thread(name, step)
 
@@ -217,7 +217,7 @@ class StepMethods:
     ) -> int:
         """Asynchronous version of `each()`, for a function that returns an awaitable. See `astep()` for `atomic`."""
         _check_callable(name, function)
-        with nullcontext(function) if atomic else _as_sync(function) as call:
+        with nullcontext(function) if atomic else _as_sync(function, self._run.sync_context) as call:
             each = partial(self.each, name, queryset, call, atomic=atomic, batch_size=batch_size)
             return await self._in_thread(name, each)
 
@@ -319,7 +319,7 @@ def _check_callable(name: object, function: object) -> None:
         )
 
 
-def _as_sync(function: Callable[..., Any]) -> Block[Callable[..., Any]]:
+def _as_sync(function: Callable[..., Any], thread: Any = None) -> Block[Callable[..., Any]]:
     """Wrap a function so that the step's thread can call it on the event loop, until the block is left."""
     is_awaited, latest_call = True, None
 
@@ -328,8 +328,9 @@ def _as_sync(function: Callable[..., Any]) -> Block[Callable[..., Any]]:
         latest_call = asyncio.current_task()
         if not is_awaited:
             raise asyncio.CancelledError  # a cancellation between two calls does not stop the thread
-        value = function(*args)
-        return await value if isawaitable(value) else value
+        with thread.awaiting_step() if thread else nullcontext():
+            value = function(*args)
+            return await value if isawaitable(value) else value
 
     def call_and_wait(*args: Any) -> Any:
         return async_to_sync(call)(*args)  # it must be created on the step's thread, not on the event loop

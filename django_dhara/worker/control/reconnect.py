@@ -70,6 +70,8 @@ class Connector:
             if not self._is_migrated():
                 return False
             self._registration.warn_about_unknown_queues(self._session.execute)
+            if not self._session.is_pooled:
+                self._registration.warn_about_async_connections(self._session.execute)
         self._registration.register(self._session.execute)
         self._follow_primary()
         self._on_connected()

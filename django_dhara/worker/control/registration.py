@@ -21,7 +21,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
-from django_dhara.health import memory
+from django_dhara.health import connection_limits, memory
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.operate import fleet
 from django_dhara.tasks import registry
@@ -95,6 +95,17 @@ class Registration:
             for queue in sorted(configured_queues - known_queues):
                 if not fleet.is_in_tables(execute, backend, queue, workers=False):
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
+
+    def warn_about_async_connections(self, execute: Execute) -> None:
+        """Warn if this worker alone could use up the connections, because of its `async def` functions."""
+        if count := connection_limits.count_for_coroutines(self._options, self._selection):
+            total = count + self._options.slots + connection_limits.OWN_CONNECTIONS
+            with suppress(Busy, psycopg.Error):  # the warning is optional
+                name, most, _ = connection_limits.lowest_limit(execute)
+                if total >= most:
+                    log_lines.ASYNC_CONNECTIONS.log(
+                        worker=self.name, connections=total, count=count, most=most, limit=name
+                    )
 
     def update_slots(self, execute: Execute, slots: int, *, is_healthy: bool = True) -> None:
         """Update the stored number of plain (non-async) functions that can run at once, if it has changed.
