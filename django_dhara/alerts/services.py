@@ -9,8 +9,10 @@ from threading import Thread
 from time import monotonic
 
 import psycopg
+from django.db import Error
 
 from django_dhara.alerts import channels, outbox, watch, web
+from django_dhara.alerts.direct import DirectAlert
 from django_dhara.conf import project
 from django_dhara.database.sql import Execute
 from django_dhara.run import isolation
@@ -65,10 +67,12 @@ class _ThreadedService:
 class Alerter(_ThreadedService):
     """Takes turns with other processes to check a database for problems, and to deliver the messages about them."""
 
-    def __init__(self, database: str, is_healthy: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, database: str, is_healthy: Callable[[], bool] = lambda: True, worker: str = "") -> None:
         super().__init__()
         self.due_at, self._database, self._is_healthy = 0.0, database, is_healthy
         self._pause = project.read_with_fallbacks().alert_check_seconds
+        self._worker = worker
+        self._own_alert: DirectAlert | None = None
 
     def tick(self, execute: Execute) -> None:
         self.due_at = monotonic() + self._pause
@@ -77,6 +81,7 @@ class Alerter(_ThreadedService):
                 log_lines.ALERT_FAILED.log_throttled(job, channel=job, reason="the previous attempt has not returned")
         if not channels.enabled() or self._is_running("check"):
             return
+        self._follow_health()
         try:
             has_turn = watch.take_turn(execute, self._pause * (0.9 if self._is_healthy() else MISSED_TURNS))
         except psycopg.errors.UndefinedTable:
@@ -87,9 +92,20 @@ class Alerter(_ThreadedService):
         if has_turn:
             self._start("check", self._check)
 
+    def _follow_health(self) -> None:
+        if not self._is_healthy():
+            self._own_alert = self._own_alert or DirectAlert(self._database, self._worker)
+        elif self._own_alert is not None:
+            self._start("all-clear", self._own_alert.clear)
+            self._own_alert = None
+
     def _check(self) -> None:
         try:
             watch.check(self._database)
+        except Error:
+            if self._own_alert is not None:
+                self._own_alert.announce()
+            raise
         finally:
             due = sorted(outbox.find_due_channels(self._database) & channels.enabled().keys())
             for kind, names in groupby(due, lambda name: name.partition(" ")[0]):  # all mail shares one thread

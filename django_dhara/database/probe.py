@@ -9,23 +9,29 @@ import psycopg
 from django import db
 from django.db.utils import DatabaseErrorWrapper
 
-from django_dhara.database.session import Session, one_line
+from django_dhara.database.session import Disconnected, Session, one_line
 from django_dhara.database.sql import Execute
-from django_dhara.errors import exception_chain
+from django_dhara.errors import NoFreeConnection, exception_chain
 
 #: The time limit for a probe's connection attempt, and for each of its statements.
 TIMEOUT_SECONDS = 5.0
-#: With these errors, a working connection has rejected the data of one statement.
-_REJECTED_DATA = (db.IntegrityError, db.DataError, psycopg.IntegrityError, psycopg.DataError)
+#: The classes of SQLSTATE that can mean a useless connection: connection, transaction state, login, resources and
+#: shutdown. With any other, a working connection has rejected one statement.
+_CONNECTION_STATES = ("08", "25", "28", "53", "57P")
 
 
 def find_failed_databases(error: BaseException) -> frozenset[str]:
     """Return the aliases of the databases whose errors this exception is, or wraps. An unknown alias is ""."""
-    return frozenset(
-        _alias_of(each)
-        for each in exception_chain(error)
-        if issubclass(type(each), (db.Error, psycopg.Error)) and not issubclass(type(each), _REJECTED_DATA)
-    )
+    return frozenset(map(_alias_of, filter(_may_come_from_connection, exception_chain(error))))
+
+
+def _may_come_from_connection(error: BaseException) -> bool:
+    kind = type(error)
+    if not issubclass(kind, (db.Error, psycopg.Error)):
+        return kind is NoFreeConnection  # the functions that have the connections may be waiting for a silent server
+    if state := getattr(error.__cause__ if issubclass(kind, db.Error) else error, "sqlstate", None):
+        return str(state).startswith(_CONNECTION_STATES)
+    return not issubclass(kind, (db.IntegrityError, db.DataError, psycopg.DataError))
 
 
 def _alias_of(error: BaseException) -> str:
@@ -51,8 +57,7 @@ def probe(alias: str, name: str) -> Refusal | None:
         session.open()
         [(read_only,)] = session.execute("/* dhara:probe */ SHOW transaction_read_only")
     except Exception as error:  # noqa: BLE001 - a custom database engine may raise any exception
-        attempt = getattr(error.__cause__, "pgconn", None)
-        return Refusal(one_line(error), bool(attempt and (attempt.used_password or attempt.needs_password)))
+        return Refusal(one_line(error), isinstance(error, Disconnected) and error.is_rejected_login)
     finally:
         session.close()
     return Refusal("new connections are read-only") if read_only == "on" else None

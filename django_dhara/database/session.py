@@ -64,6 +64,12 @@ class Disconnected(Exception):
         return isinstance(self.__cause__, _DeadlineExceeded)
 
     @property
+    def is_rejected_login(self) -> bool:
+        """Whether the server asked for a password, and then refused the connection. A full server can do that too."""
+        attempt = getattr(self.__cause__, "pgconn", None)
+        return bool(attempt and (attempt.used_password or attempt.needs_password))
+
+    @property
     def is_silence(self) -> bool:
         """Whether a statement or a connection attempt timed out, in which case a retry may also be slow."""
         return isinstance(self.__cause__, (_DeadlineExceeded, psycopg.errors.ConnectionTimeout))

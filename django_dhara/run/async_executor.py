@@ -246,6 +246,8 @@ def _give_back(thread: BorrowedThread, run: Run) -> Future[None]:
     def release_connections() -> None:
         function = run.claim.function
         try:
+            if isolation.leave_event_loop(function):
+                sync_threads.replace_this_thread()
             isolation.release_all(function, reuse=run.options.reuse_connections)
         except BaseException:  # a connection failed to close; the run has ended either way
             log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)

@@ -18,7 +18,7 @@ from types import TracebackType
 
 from django.urls import get_script_prefix, set_script_prefix
 
-from django_dhara.run import cutoff, execution, interrupts, isolation, stacks
+from django_dhara.run import cutoff, execution, interrupts, isolation, stacks, stuck_handlers
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
@@ -44,8 +44,8 @@ def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> th
         try:
             set_script_prefix(prefix)
             serve()
-        except BaseException:  # whatever the cause, the worker cannot continue without the thread
-            log_lines.THREAD_DIED.log(thread=name, exc_info=True)
+        except BaseException as error:  # whatever the cause, the worker cannot continue without the thread
+            stuck_handlers.call_briefly(partial(log_lines.THREAD_DIED.log, thread=name, exc_info=error))
             fail(f"its thread {name} has crashed")
 
     thread = threading.Thread(target=run, name=name, daemon=True)

@@ -39,6 +39,8 @@ class Lifeline:
 
             self._ends += socket.socketpair()
             _open_ends.update(self._ends)
+            if self._ends[0].fileno() > os.sysconf("SC_OPEN_MAX") // 2:
+                raise OSError("the remaining file descriptors are left to tasks")
             for end in self._ends:
                 fcntl.fcntl(end, fcntl.F_SETOWN, target)
                 fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)

@@ -161,6 +161,8 @@ class SignalThread:
             if self._waiting.empty() or self._reuse_connections:  # `before_run` would close what is not kept
                 self._call(lambda: isolation.after_run("a signal receiver", reuse=self._reuse_connections))
             call, caller.busy_since = None, inf
+        if caller.bypass:  # the worker may have ended, in a process that goes on
+            caller.bypass.remove()
         isolation.close_all()
 
     def _call(self, call: Call) -> None:

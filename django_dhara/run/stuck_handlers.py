@@ -69,7 +69,11 @@ def log_before_exit(event: log_lines.Event, **fields: Any) -> None:
 def call_briefly(call: Callable[[], object]) -> bool:
     """Make the call on another thread, and return whether it has ended within `LAST_RECORD_SECONDS`."""
     thread = threading.Thread(target=call, name="dhara-exit", daemon=True)
-    thread.start()
+    try:
+        thread.start()
+    except RuntimeError:  # the process is out of threads
+        call()
+        return True
     thread.join(LAST_RECORD_SECONDS)
     return not thread.is_alive()
 

@@ -28,6 +28,8 @@ _Calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]]]
 _idle: deque[_Calls] = deque()
 #: The latest call of each thread that is lent to a function, until that call has returned.
 _pending: set[Future[Any]] = set()
+#: The threads that must make no further calls.
+_damaged: set[int] = set()
 
 
 @dataclass(slots=True)
@@ -125,12 +127,22 @@ def _borrow() -> _Calls:
     with suppress(IndexError):
         return _idle.pop()
     calls = _Calls()
-    threading.Thread(target=_serve, args=(calls,), name="dhara-sync", daemon=True).start()
+    _start_thread(calls)
     return calls
 
 
+def replace_this_thread() -> None:
+    """Have a new thread take over when the current call has returned."""
+    _damaged.add(threading.get_ident())
+
+
+def _start_thread(calls: _Calls) -> None:
+    threading.Thread(target=_serve, args=(calls,), name="dhara-sync", daemon=True).start()
+
+
 def _serve(calls: _Calls) -> None:
-    while True:
+    thread = threading.get_ident()
+    while thread not in _damaged:
         try:
             _call(*calls.get(timeout=IDLE_SECONDS))
         except Empty:
@@ -139,6 +151,8 @@ def _serve(calls: _Calls) -> None:
                 if calls.empty():
                     return
                 _idle.append(calls)  # it was given back after the wait had timed out, and still has to clean up
+    _damaged.remove(thread)
+    _start_thread(calls)
 
 
 def _call(future: Future[Any], function: Callable[[], Any]) -> None:

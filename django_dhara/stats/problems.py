@@ -297,12 +297,16 @@ def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
 
 def _check_unhealthy_workers(facts: Facts) -> Iterator[AttentionItem]:
     if names := [_worker_label(worker, facts) for worker in facts.workers or () if fleet.is_unhealthy(worker)]:
-        message = ngettext(
-            "%(number)s worker is unhealthy and cannot run tasks: %(named)s.",
-            "%(number)s workers are unhealthy and cannot run tasks: %(named)s.",
-            len(names),
-        ) % {"number": len(names), "named": _join_names(names)}
-        yield AttentionItem("unhealthy", "harm", message, None, number=len(names))
+        yield describe_unhealthy(names)
+
+
+def describe_unhealthy(names: list[str]) -> AttentionItem:
+    message = ngettext(
+        "%(number)s worker is unhealthy and cannot run tasks: %(named)s.",
+        "%(number)s workers are unhealthy and cannot run tasks: %(named)s.",
+        len(names),
+    ) % {"number": len(names), "named": _join_names(names)}
+    return AttentionItem("unhealthy", "harm", message, None, number=len(names))
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:

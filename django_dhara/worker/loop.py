@@ -373,6 +373,8 @@ class Worker:
         self._runs.suspend()
         self._reports.refuse_starts()
         self._connector.lost(error)
+        if self._connector.is_registered:
+            self._prober.disconnected(error)
 
     # --------------------------------------------------------------------------------------------------------- stopping
 
@@ -402,7 +404,8 @@ class Worker:
     def fail(self, reason: str) -> None:
         """Stop with exit code 1, so that the supervisor starts a new process."""
         if self.exit_code == 0:
-            log_lines.WORKER_FAILS.log(worker=self.registration.name, reason=reason)
+            with self._redirect_logs():  # this may be any thread, and the stop must not wait for a log handler
+                log_lines.WORKER_FAILS.log(worker=self.registration.name, reason=reason)
             self.exit_code = 1
             self.stop()
 

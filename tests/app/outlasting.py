@@ -317,6 +317,11 @@ def leave_loop():
 
 
 @task(max_attempts=1)
+async def call_on_thread(name):
+    return await sync_to_async(globals()[name].func)()
+
+
+@task(max_attempts=1)
 def say_where():
     mark("written")
     return [os.getpid(), threading.get_native_id()]

@@ -62,6 +62,13 @@ def test_a_thread_or_child_with_a_running_event_loop_is_replaced(crew, database,
     worker.says("outlasting.leave_loop left an event loop running")
 
 
+def test_the_thread_of_a_coroutine_is_replaced_too(crew, database):
+    crew.start()
+    damaged, later = (finish(database, outlasting.call_on_thread, name) for name in ("leave_loop", "say_where"))
+    assert later["state"] == "COMPLETED"
+    assert later["result"] != damaged["result"]
+
+
 def test_a_project_that_allows_queries_under_an_event_loop_keeps_its_loop(crew, database):
     crew.start(*ONE_THREAD, DJANGO_ALLOW_ASYNC_UNSAFE="true")
     assert finish(database, outlasting.leave_loop)["result"] == finish(database, outlasting.say_where)["result"]

@@ -131,18 +131,41 @@ def test_an_unhealthy_worker_says_so(site, server, tmp_path):
     until(lambda: signs() == {False})
 
 
-def test_a_healthy_worker_takes_over_and_sends_an_alert(site, server, tmp_path):
+@pytest.fixture
+def webhook(tmp_path):
     with closing(Webhook()) as webhook:
         options = {"ALERT_WEBHOOK_URL": webhook.url, "ALERT_CHECK_SECONDS": 1, "ALERT_AFTER_SECONDS": 0}
         (tmp_path / "alerting.py").write_text(f"from tests.settings import *\nDHARA = {options}")
-        env = {"DJANGO_SETTINGS_MODULE": "alerting", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
-        worker = site.start(**env)
-        site.damage("password")
-        site.add("plain")
-        worker.says(STOPPED)
-        site.start(**env, **server.env)
-        site.completes()
-        until(lambda: "unhealthy" in webhook.kinds("began"))
+        webhook.env = {"DJANGO_SETTINGS_MODULE": "alerting", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
+        yield webhook
+
+
+def test_a_healthy_worker_takes_over_and_sends_an_alert(site, server, webhook):
+    worker = site.start()
+    site.damage("password")
+    site.add("plain")
+    worker.says(STOPPED)
+    site.start(**webhook.env, **server.env)
+    site.completes()
+    until(lambda: "unhealthy" in webhook.kinds("began"))
+
+
+@pytest.mark.parametrize("fault", ["password", "read-only"])
+def test_the_only_worker_sends_the_alert_about_itself(site, webhook, fault):
+    site.start(**webhook.env)
+    site.damage(fault)
+    site.add("plain")
+    until(lambda: "unhealthy" in webhook.kinds("began"))
+    site.repair(fault)
+    until(lambda: "unhealthy" in webhook.kinds("ended"))
+
+
+def test_a_worker_that_cannot_log_in_again_exits(site):
+    worker = site.start(DHARA_LEASE_SECONDS=2)
+    site.damage("password")
+    assert site.database.terminate("dhara worker%")
+    assert worker.ends() == 1
+    assert "only a restart" in worker.log
 
 
 def test_a_worker_with_an_old_password_exits(site):

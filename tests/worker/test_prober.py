@@ -6,10 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import IntegrityError, OperationalError
+from psycopg.errors import AdminShutdown, DeadlockDetected
 
 from django_dhara.alerts import services
 from django_dhara.compat import task_backends
 from django_dhara.database import probe
+from django_dhara.errors import NoFreeConnection
 from django_dhara.lifecycle import Ending
 from django_dhara.states import Error, Failed
 from django_dhara.worker.control import prober
@@ -94,7 +96,17 @@ def test_only_the_queues_database_is_waited_for_without_a_limit(bench, alias, ve
     assert (bench.verb(run), bench.prober.is_healthy) == (verb, verb == "fail")
 
 
-@pytest.mark.parametrize(("inner", "aliases"), [(OperationalError, {""}), (IntegrityError, set()), (OSError, set())])
+@pytest.mark.parametrize(
+    ("inner", "aliases"),
+    [
+        (OperationalError, {""}),
+        (IntegrityError, set()),
+        (OSError, set()),
+        (NoFreeConnection, {""}),
+        (DeadlockDetected, set()),
+        (AdminShutdown, {""}),
+    ],
+)
 def test_a_database_error_is_found_in_groups_and_cycles(inner, aliases):
     error = RuntimeError()
     error.__cause__ = ExceptionGroup("", [error, inner()])

@@ -245,7 +245,9 @@ _SEVERAL_BACKENDS_MESSAGE = (
 
 
 def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbeat]:
-    senders: list[Alerter | Heartbeat] = [Alerter(worker.options.database, is_healthy=lambda: worker.is_healthy)]
+    senders: list[Alerter | Heartbeat] = [
+        Alerter(worker.options.database, lambda: worker.is_healthy, worker.registration.name)
+    ]
     if worker.options.heartbeat_url:
         senders.append(Heartbeat(worker.options.heartbeat_url, is_burst=is_burst, is_healthy=lambda: worker.is_healthy))
     for sender in senders:

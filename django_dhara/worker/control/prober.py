@@ -20,6 +20,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from django_dhara.conf import Options
 from django_dhara.database import probe
+from django_dhara.database.session import Disconnected
 from django_dhara.database.sql import Execute
 from django_dhara.run.state import Run
 from django_dhara.states import Failed, Interrupted
@@ -37,6 +38,8 @@ MAX_WAIT_SECONDS, STOPPING_WAIT_SECONDS = 15.0, 2.0
 REVIEW_LEASES = 2
 #: The worker waits for this many lease periods at most for a database that does not hold its queue.
 MAX_OTHER_LEASES = 10
+
+_REJECTED = "the database '{}' rejects its login, and only a restart reads new settings"
 
 
 class Prober:
@@ -65,6 +68,8 @@ class Prober:
             self._databases.append(_Database(DEFAULT_DB_ALIAS, wake))
         self._max_wait = MAX_WAIT_SECONDS
         self._tick_at = self._review_at = NEVER
+        #: Since when the server has rejected each login of the worker's own session.
+        self._rejected_since = NEVER
         #: When the worker became unhealthy, by the monotonic clock.
         self.unhealthy_since = NEVER
 
@@ -134,15 +139,23 @@ class Prober:
             if is_full:
                 database.forget_refusal()  # the worker's own pool may hold the connections, and then functions can run
             elif database.refusal and database.refusal.asked_for_password:
-                self._fail(f"the database '{database.alias}' rejects its login, and only a restart reads new settings")
+                self._fail(_REJECTED.format(database.alias))
             elif database.refusal and database is not self._own and is_long:
                 database.is_given_up = True
 
     def _postpone_review(self) -> None:
         self._review_at = monotonic() + REVIEW_LEASES * self._options.lease_seconds
 
+    def disconnected(self, error: Disconnected) -> None:
+        """Stop a worker whose own login no longer works. The server may only be full, so one with runs waits longer."""
+        self._rejected_since = min(self._rejected_since, monotonic()) if error.is_rejected_login else NEVER
+        leases = MAX_OTHER_LEASES if self._runs.runs else REVIEW_LEASES
+        if monotonic() > self._rejected_since + leases * self._options.lease_seconds:
+            self._fail(_REJECTED.format(self._own.alias))
+
     def reconnected(self) -> None:
         """The worker has just written on a new connection, so it need not wait for a probe after an outage."""
+        self._rejected_since = NEVER
         self._own.forget_refusal()
         self._update_health()
 
