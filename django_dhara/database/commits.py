@@ -22,10 +22,6 @@ def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[
         setattr(connection, name, partial(replacement, connection, getattr(connection, name)))
 
 
-def is_intercepted(connection: BaseDatabaseWrapper, replacement: Callable[..., object]) -> bool:
-    return replacement in vars(connection).get("dhara_intercepted", ())
-
-
 @contextmanager
 def rollback_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Roll back if the block raises any exception. Use this for code that runs just before a commit.

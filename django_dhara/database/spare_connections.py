@@ -70,6 +70,8 @@ _lock = threading.Lock()
 _closer: threading.Thread | None = None
 #: The databases whose sessions cannot be reset, for example because a pooler shares them with other clients.
 _unsuitable_aliases: set[str] = set()
+#: The classes of the connections that have passed `_connects_directly`.
+_direct_backends: set[type] = set()
 #: When this process last forked. The forked process shares the sockets that were open then, and may use or close them.
 _forked_at = float("-inf")
 
@@ -82,6 +84,7 @@ def keep(connection: Any) -> None:
     session: _Session | None = vars(connection).pop("dhara_session", None)
     if session is None or session.raw is not connection.connection:
         if _connects_directly(connection):
+            _direct_backends.add(type(connection))
             commits.intercept(connection, "get_new_connection", _take_or_connect)
         connection.close()
         return
@@ -102,11 +105,13 @@ def keep_or_end(connection: Any) -> None:
     keep(connection)
 
 
-def make_room_for(connection: Any) -> None:
-    """Close a spare if this connection is about to open a session beside it, as it does before its first `keep`."""
-    if not commits.is_intercepted(connection, _take_or_connect) and (session := _take(connection.alias, {})):
-        _finish_reset(session, RESET_SECONDS)
-        session.raw.close()
+def use_from_start(connection: Any) -> None:
+    """Let a Django connection take a spare before its first `keep`, instead of opening a session beside the spares."""
+    options = connection.settings_dict["OPTIONS"]
+    if type(connection) in _direct_backends and not options.get("pool"):
+        level = psycopg.IsolationLevel(options.get("isolation_level", psycopg.IsolationLevel.READ_COMMITTED))
+        vars(connection).setdefault("isolation_level", level)  # Django sets this only when it opens a session itself
+        commits.intercept(connection, "get_new_connection", _take_or_connect)
 
 
 def close_all() -> None:

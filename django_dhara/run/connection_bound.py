@@ -242,7 +242,7 @@ def _patch_connect() -> None:
     def wait_and_connect(self: BaseDatabaseWrapper) -> None:
         if _current.thread is not None and self.vendor == "postgresql":
             _current.thread.wait_until_admitted()
-            spare_connections.make_room_for(self)
+            spare_connections.use_from_start(self)
         connect(self)
 
     BaseDatabaseWrapper.connect = wait_and_connect  # type: ignore[method-assign]
