@@ -1,7 +1,7 @@
 """Ends the database work of a run that has timed out, has lost its lease or was interrupted.
 
 Python cannot stop a thread, so the function of such a run may go on. *Cutting off* the run keeps it from doing harm:
-its statements are canceled, its transactions are rolled back, and each further query or commit raises `run.cutoff`.
+its statements are canceled, its transactions are rolled back, and each further query or commit raises an error.
 Only code that cleans up may still use the database.
 
 Each of Django's connections has a `Usage`, which says to which run it belongs at the moment. `isolation.py` keeps that
@@ -14,7 +14,8 @@ import os
 import sys
 import threading
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar
@@ -94,12 +95,23 @@ def raise_if_cut_off() -> None:
 
 
 def _error_for(run: Run) -> BaseException:
+    """Return `run.cutoff`, or an error that passes `except Exception` if this thread has swallowed it before.
+
+    A loop would otherwise go through all its remaining items. For each, it would repeat effects that it can no longer
+    record, and its handler would store a failure.
+    """
     assert run.cutoff is not None
     while isinstance(run.cutoff, Halt):
         sleep(1)
-    if isinstance(run.cutoff, CancelledError) and run.thread == threading.get_ident():
+    thread = threading.get_ident()
+    error = CancelledError(*run.cutoff.args) if thread in run.refused_threads else copy(run.cutoff)
+    if not run.refused_threads:  # on another thread, since a log handler may use the database
+        fields = {"task_id": run.claim.id, "function": run.claim.function}
+        stacks.run_in_thread(partial(log_lines.QUERY_REFUSED.log_throttled, run.claim.function, **fields))
+    run.refused_threads |= {thread}
+    if isinstance(error, CancelledError) and run.thread == thread:
         run.was_stopped = True
-    return copy(run.cutoff)
+    return error
 
 
 def _is_cleaning_up() -> bool:
@@ -137,7 +149,7 @@ def _call_for(run: Run, cleanup_ends: float, job: Callable[..., Any], /, *args: 
 
 
 class Usage:
-    """Records which run uses a Django connection. Other threads than the connection's own may only call `abort()`."""
+    """Records which run uses a Django connection. Other threads change it only in `abort()`."""
 
     def __init__(self, connection: Any) -> None:
         self._connection, self.alias = connection, connection.alias
@@ -153,6 +165,12 @@ class Usage:
         #: True if Django is still in a transaction that an abort has rolled back.
         self.is_rolled_back = False
         self._is_aborted = False
+
+    @property
+    def pool_size(self) -> int:
+        """The maximum size of the pool from which the session comes, or 0."""
+        pool = self._connection.connection is not None and getattr(self._connection, "pool", None)
+        return getattr(pool, "max_size", 0)
 
     def pass_to(self, run: Run | None) -> None:
         with self.lock:
@@ -222,6 +240,12 @@ class Usage:
     def _session(self) -> psycopg.Connection[Any] | None:
         raw = self._connection.connection
         return raw if isinstance(raw, psycopg.Connection) and not raw.closed else None
+
+
+def find_exhausted_pool(runs: Iterable[Run]) -> str | None:
+    """Return the alias of a pool of Django whose connections are all held by these runs, if there is one."""
+    held = Counter((usage.alias, usage.pool_size) for run in runs for usage in run.usages.copy())
+    return next((alias for (alias, size), count in held.items() if 0 < size <= count), None)
 
 
 def track(connection: Any) -> None:

@@ -27,6 +27,7 @@ from typing import Any
 from django.core.cache import caches
 from django.db import DataError, Error, IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.postgresql.base import CursorDebugWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 from django.urls import get_script_prefix, set_script_prefix
@@ -117,12 +118,11 @@ def _watch_cursors() -> None:
     @wraps(callproc)
     def mark_and_call(self: Any, *args: Any, **kwargs: Any) -> Any:
         self.db.dhara_altered = True
-        return _inspect_query(lambda *_: callproc(self, *args, **kwargs), "", None, False, {"connection": self.db})
+        return _as_query(self.db, callproc, self, *args, **kwargs)
 
-    def get_copy(self: Any) -> Any:
-        return _inspect_query(lambda *_: self.cursor.copy, "", None, False, {"connection": self.db})
-
-    CursorWrapper.copy = property(get_copy)  # type: ignore[attr-defined]
+    copy_and_log = CursorDebugWrapper.copy
+    CursorWrapper.copy = property(lambda self: partial(_as_query, self.db, self.cursor.copy))  # type: ignore[attr-defined]
+    CursorDebugWrapper.copy = lambda self, *args, **kwargs: _as_query(self.db, copy_and_log, self, *args, **kwargs)  # type: ignore[method-assign]
     CursorWrapper.callproc = mark_and_call  # type: ignore[method-assign]
 
 
@@ -181,6 +181,7 @@ def _watch_connection(connection: Any, **kwargs: Any) -> None:
         commits.intercept(connection, "close_if_unusable_or_obsolete", _close_routinely)
     if not hasattr(connection, "dhara_usage"):
         commits.intercept(connection, "ensure_connection", _take_over)
+        commits.intercept(connection, "chunked_cursor", _watch_fetches)
         _thread_state.lifetime = lifetime = _thread_state.lifetime or threading.Event()
         weakref.finalize(lifetime, _close_left_behind, weakref.ref(connection), os.getpid()).atexit = False
     cutoff.track(connection)
@@ -278,6 +279,18 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
         raise
     finally:
         usage.is_querying = False
+
+
+def _as_query(connection: Any, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a cursor's method that bypasses execute wrappers, with the same checks as a query."""
+    return _inspect_query(lambda *_: method(*args, **kwargs), "", None, False, {"connection": connection})
+
+
+def _watch_fetches(connection: Any, chunked_cursor: Callable[[], Any]) -> Any:
+    """Each chunk of an `iterator()` is a statement of its own."""
+    cursor = chunked_cursor()
+    cursor.fetchmany = partial(_as_query, connection, cursor.fetchmany)
+    return cursor
 
 
 def _record_error(connection: Any, error: Exception) -> None:

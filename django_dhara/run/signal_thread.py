@@ -151,7 +151,11 @@ class SignalThread:
 
     def _start(self, first_call: Call | None = None) -> None:
         self._caller = _Caller()
-        self._thread = start_thread("dhara-signals", partial(self._serve, self._caller, first_call), self._fail)
+        self._thread = start_thread("dhara-signals", partial(self._serve, self._caller, first_call), self._on_crash)
+
+    def _on_crash(self, reason: str) -> None:
+        self._caller.is_dismissed = True  # so that the record about the crash is not queued for this thread
+        self._fail(reason)
 
     def _serve(self, caller: _Caller, call: Call | None) -> None:
         context = isolation.make_thread_context(self._context)

@@ -123,6 +123,8 @@ class Run:
     at_risk: bool = False
     #: If the run has been cut off, the error that its queries raise; see `cutoff.py`.
     cutoff: BaseException | None = None
+    #: The threads on which that error has been raised.
+    refused_threads: frozenset[int] = field(default=frozenset(), kw_only=True)
     #: The database connections that the function is using, on any thread.
     usages: set[Usage] = field(default_factory=set, kw_only=True)
     #: True if the function has left an event loop running, so that its thread or child must be replaced.

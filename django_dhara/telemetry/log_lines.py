@@ -271,6 +271,12 @@ ABORT_FAILED = _worker_event(
     WARNING,
     "Could not cancel or roll back the work of task %(task_id)s (%(function)s) on '%(database)s': %(reason)s",
 )
+QUERY_REFUSED = _worker_event(
+    "run.query_refused",
+    WARNING,
+    "Stopped a query of task %(task_id)s (%(function)s), because its run had timed out, lost its lease or been "
+    "interrupted",
+)
 LOOP_LEFT = _worker_event(
     "run.loop_left",
     WARNING,

@@ -280,6 +280,8 @@ class Worker:
         output.check()
         if self._runs.abandoned > self.options.max_abandoned:
             self.fail(f"{self._runs.abandoned} timed-out functions could not be stopped")
+        if alias := self._runs.exhausted_pool:
+            self.fail(f"timed-out functions hold all connections of the pool of '{alias}'")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_WAIT_SECONDS:
             self.fail("the database is unavailable or not migrated, and a --burst worker does not keep retrying")
         if self._burst and now > self._prober.unhealthy_since + BURST_WAIT_SECONDS:

@@ -340,6 +340,12 @@ class ClaimedRuns:
         return sum(since <= now for since in self._unstopped.copy().values())
 
     @property
+    def exhausted_pool(self) -> str | None:
+        """The alias of a connection pool that timed-out functions have used up, and have had time to release."""
+        before = monotonic() - cutoff.CLEANUP_SECONDS
+        return cutoff.find_exhausted_pool(run for run, since in self._unstopped.items() if since <= before)
+
+    @property
     def has_ended_runs(self) -> bool:
         return bool(self._inbox)
 

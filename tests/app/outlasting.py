@@ -78,13 +78,53 @@ def copy_mark(name):
         copy.write_row([name, "", "now"])
 
 
+def copy_in_debug_mode(name):
+    connection.force_debug_cursor = True
+    copy_mark(name)
+
+
+@task(backoff=3600, timeout=1)
+def bill(folder):
+    wait_for(Path(folder, "go"))
+    try:
+        for _ in range(40):
+            try:
+                mark("billed")
+            except Exception as error:
+                mark(type(error).__name__)
+    finally:
+        mark("cleaned up")
+
+
+@task(backoff=3600, timeout=1)
+def leave_savepoint(folder):
+    try:
+        with transaction.atomic(), transaction.atomic():
+            wait_for(Path(folder, "go"))
+    except Exception as error:
+        mark(type(error).__name__)
+        mark("cleaned up")
+
+
+@task(backoff=3600, timeout=1)
+def iterate(folder):
+    try:
+        with transaction.atomic():
+            Book.objects.bulk_create([Book(), Book()])
+            for _ in Book.objects.iterator(chunk_size=1):
+                wait_for(Path(folder, "go"))
+    except Exception as error:
+        mark(type(error).__name__)
+        mark("cleaned up")
+
+
 @task(backoff=3600, timeout=1)
 def swallow(folder):
     wait_for(Path(folder, "go"))
-    for write in (mark, mark, copy_mark, lambda name: execute(f"{INSERT} -- SAVEPOINT", name)):
+    for write in (mark, copy_mark, copy_in_debug_mode, lambda name: execute(f"{INSERT} -- SAVEPOINT", name)):
         try:
             write("work")
-        except Exception:
+        except BaseException:
             try:
                 raise ValueError from None
             except ValueError:

@@ -142,6 +142,17 @@ def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, data
     assert marks(database) == [mark] * 4
 
 
+@pytest.mark.parametrize("name", ["bill", "iterate", "leave_savepoint"])
+def test_a_function_gets_the_timeout_once_and_then_ends(crew, database, tmp_path, name):
+    worker = crew.start(DHARA_LEASE_SECONDS=30)
+    task = enqueue(getattr(outlasting, name), str(tmp_path))
+    until(lambda: database.history(task) == ["TIMED_OUT"])
+    (tmp_path / "go").touch()
+    until(lambda: database.effects("cleaned up"))
+    assert marks(database) == ["TaskTimeout", "cleaned up"]
+    worker.says(f"Stopped a query of task {task}")
+
+
 @pytest.mark.parametrize("how", ["django", "psycopg"])
 def test_the_rest_of_an_aborted_transaction_is_never_committed(crew, database, tmp_path, how):
     crew.start(DHARA_LEASE_SECONDS=30)

@@ -62,6 +62,13 @@ def test_a_thread_or_child_with_a_running_event_loop_is_replaced(crew, database,
     worker.says("outlasting.leave_loop left an event loop running")
 
 
+def test_a_worker_exits_if_timed_out_functions_have_used_up_djangos_pool(crew):
+    worker = crew.start(DHARA_TEST_DATABASE=json.dumps({"OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}}))
+    outlasting.hold_row.using(timeout=1).enqueue(0, "transaction")
+    assert worker.ends() == 1
+    assert "hold all connections of the pool" in worker.log
+
+
 def test_the_thread_of_a_coroutine_is_replaced_too(crew, database):
     crew.start()
     damaged, later = (finish(database, outlasting.call_on_thread, name) for name in ("leave_loop", "say_where"))

@@ -244,12 +244,23 @@ def test_each_use_of_a_connection_and_each_end_of_a_transaction_can_be_seen(own)
     assert (ensure.call_count, rollback.call_count, run_hooks.call_count) == (1, 1, 1)
 
 
-@relies_on("Django", "copy= allow_thread_sharing", "run/isolation.py")
+@relies_on(
+    "Django", "copy= allow_thread_sharing django.db.backends.postgresql.base.CursorDebugWrapper", "run/isolation.py"
+)
 def test_copy_bypasses_execute_wrappers_and_a_connection_says_whether_it_is_shared(own):
     """A run that was cut off must not write with COPY, and a connection that threads share must not be replaced."""
     with own.execute_wrapper(wrapper := mock.Mock()), own.cursor().copy("COPY (SELECT 1) TO STDOUT") as copy:
         assert list(copy.rows()) == [("1",)]
     assert (wrapper.called, own.allow_thread_sharing) == (False, False)
+
+
+@relies_on("Django", "chunked_cursor= fetchmany=", "run/isolation.py")
+def test_an_iterator_reads_its_chunks_from_a_chunked_cursor(own):
+    """Fetches bypass execute wrappers, but must end with their run."""
+    cursor = own.chunked_cursor()
+    with mock.patch.object(own, "chunked_cursor", return_value=cursor), spy(cursor, "fetchmany") as fetch:
+        list(Group.objects.using("own").iterator())
+    assert fetch.called
 
 
 @relies_on("Python", "submit=", "run/cutoff.py")
