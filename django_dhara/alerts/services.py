@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
-from threading import Thread
+from threading import Event, Thread
 from time import monotonic
 
 import psycopg
-from django.db import Error
 
 from django_dhara.alerts import channels, outbox, watch, web
 from django_dhara.alerts.direct import DirectAlert
@@ -25,6 +24,8 @@ HEARTBEAT_SECONDS, FIRST_HEARTBEAT_SECONDS = 60.0, 10.0
 FINISH_SECONDS = 3.0
 #: An unhealthy worker's check would probably fail, so it only takes a turn after this many have been missed.
 MISSED_TURNS = 3
+#: If that check has not succeeded after this many seconds, the worker sends the alert about itself directly.
+CHECK_WAIT_SECONDS = 2.0
 
 
 class _ThreadedService:
@@ -71,7 +72,7 @@ class Alerter(_ThreadedService):
         super().__init__()
         self.due_at, self._database, self._is_healthy = 0.0, database, is_healthy
         self._pause = project.read_with_fallbacks().alert_check_seconds
-        self._worker = worker
+        self._worker, self._has_checked = worker, Event()
         self._own_alert: DirectAlert | None = None
 
     def tick(self, execute: Execute) -> None:
@@ -79,9 +80,9 @@ class Alerter(_ThreadedService):
         for job, started_at in list(self._started_at.items()):
             if self._is_running(job) and monotonic() - started_at > outbox.LEASE.total_seconds():
                 log_lines.ALERT_FAILED.log_throttled(job, channel=job, reason="the previous attempt has not returned")
-        if not channels.enabled() or self._is_running("check"):
-            return
         self._follow_health()
+        if not channels.enabled() or (self._is_running("check") and self._own_alert is None):
+            return
         try:
             has_turn = watch.take_turn(execute, self._pause * (0.9 if self._is_healthy() else MISSED_TURNS))
         except psycopg.errors.UndefinedTable:
@@ -90,7 +91,15 @@ class Alerter(_ThreadedService):
             )
             return
         if has_turn:
+            self._has_checked.clear()
             self._start("check", self._check)
+            if self._own_alert is not None:
+                self._start("own alert", partial(self._announce_unless_checked, self._own_alert))
+
+    def _announce_unless_checked(self, alert: DirectAlert) -> None:
+        """The check may not even fail in time, because Django's pool waits long for a connection."""
+        if not self._has_checked.wait(CHECK_WAIT_SECONDS):
+            alert.announce()
 
     def _follow_health(self) -> None:
         if not self._is_healthy():
@@ -102,10 +111,7 @@ class Alerter(_ThreadedService):
     def _check(self) -> None:
         try:
             watch.check(self._database)
-        except Error:
-            if self._own_alert is not None:
-                self._own_alert.announce()
-            raise
+            self._has_checked.set()
         finally:
             due = sorted(outbox.find_due_channels(self._database) & channels.enabled().keys())
             for kind, names in groupby(due, lambda name: name.partition(" ")[0]):  # all mail shares one thread

@@ -102,7 +102,8 @@ class Options:
     #: died) that a worker runs at once, each in a child process. The worker starts fewer if it is low on memory.
     max_suspects: int = number_field(5, at_least=1, at_most=100)
     #: Number of times that worker shutdowns may interrupt a task before it is marked DEAD. This stops a task that is
-    #: too slow to finish between shutdowns from restarting forever.
+    #: too slow to finish between shutdowns from restarting forever. Runs that fail on an
+    #: [unhealthy worker](workers.md#unhealthy-workers) count too.
     max_interrupted: int = number_field(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
     backoff_base_seconds: float = number_field(1.0, at_least=0.001, at_most=86_400)

@@ -298,10 +298,16 @@ def _record_error(connection: Any, error: Exception) -> None:
     connection.dhara_failed_at = monotonic()
     is_lost = connection.vendor == "postgresql" and _session(connection) is None
     if (is_lost or isinstance(error.__cause__, ReadOnlySqlTransaction)) and not _is_stale(connection):
-        _stale_before[connection.alias] = monotonic()
-        spare_connections.close_all()
-        if drain := getattr(getattr(connection, "pool", None), "drain", None):  # since psycopg_pool 3.3
-            drain()
+        replace_connections(connection)
+
+
+def replace_connections(connection: Any) -> None:
+    """Have all connections of this process to the same database replaced before their next runs."""
+    _stale_before[connection.alias] = monotonic()
+    spare_connections.close_all()
+    pool = getattr(connection, "pool", None)
+    if pool is not None and hasattr(pool, "drain") and not pool.closed:  # since psycopg_pool 3.3
+        pool.drain()
 
 
 def _is_stale(connection: Any) -> bool:

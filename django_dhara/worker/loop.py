@@ -375,8 +375,7 @@ class Worker:
         self._runs.suspend()
         self._reports.refuse_starts()
         self._connector.lost(error)
-        if self._connector.is_registered:
-            self._prober.disconnected(error)
+        self._prober.disconnected(error)
 
     # --------------------------------------------------------------------------------------------------------- stopping
 

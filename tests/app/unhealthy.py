@@ -68,6 +68,11 @@ def own_fault():
 
 
 @task
+def connects_directly():
+    connection.Database.connect(**connection.get_connection_params()).close()
+
+
+@task
 def gated(path):
     print("at the gate")
     while not Path(path).exists():

@@ -124,7 +124,6 @@ def test_a_drain_returns_the_rest_and_a_second_signal_interrupts_only_the_curren
     worker.signal(signal.SIGTERM)
     until(lambda: database.states(task, *others) == ["RUNNING"] + ["COMPLETED"] * 3 + ["PENDING"] * 4)
     worker.interrupt()
-    worker.ends()
     assert database.rows("SELECT id, state FROM dhara_task WHERE failures + lost + interrupted > 0") == [
         (task, "PENDING")
     ]

@@ -160,6 +160,33 @@ def test_the_only_worker_sends_the_alert_about_itself(site, webhook, fault):
     until(lambda: "unhealthy" in webhook.kinds("ended"))
 
 
+def with_pool(site, **pool):
+    where = {name: site.database.parameters[name] for name in ("host", "port")}
+    return json.dumps({"OPTIONS": {**where, "pool": pool, "application_name": "pool"}})
+
+
+def test_the_alert_does_not_wait_for_djangos_pool(site, webhook):
+    pool = with_pool(site, min_size=1, timeout=600)
+    worker = site.start(**webhook.env, DHARA_TEST_DB="dhara", DHARA_TEST_DATABASE=pool)
+    site.damage("password")
+    site.add("connects_directly")
+    worker.says(STOPPED)
+    site.database.terminate("pool")
+    until(lambda: "unhealthy" in webhook.kinds("began"))
+
+
+def test_connections_that_a_pool_has_opened_while_they_were_read_only_are_replaced(site):
+    pool = with_pool(site, min_size=2)
+    worker = site.start(DHARA_TEST_DB="dhara", DHARA_TEST_DATABASE=pool)
+    site.damage("read-only")
+    task = site.add("plain", **LAST_ATTEMPT)
+    worker.says(STOPPED)
+    until(lambda: len(site.database.sessions("pool")) == 2)
+    site.repair("read-only")
+    until(lambda: site.database.task(task)["finished_at"])
+    assert site.database.states(task) == ["COMPLETED"]
+
+
 def test_a_worker_that_cannot_log_in_again_exits(site):
     worker = site.start(DHARA_LEASE_SECONDS=2)
     site.damage("password")

@@ -22,6 +22,7 @@ from django_dhara.conf import Options
 from django_dhara.database import probe
 from django_dhara.database.session import Disconnected
 from django_dhara.database.sql import Execute
+from django_dhara.run import isolation
 from django_dhara.run.state import Run
 from django_dhara.states import Failed, Interrupted
 from django_dhara.telemetry import log_lines
@@ -197,8 +198,13 @@ class _Database:
         return (now if self._is_probing else self._started_at) + PROBE_SECONDS
 
     def _probe(self) -> None:
-        self.answers.append(probe.probe(self.alias, "dhara probe"))
-        self._wake()
+        refusal = probe.probe(self.alias, "dhara probe")
+        try:
+            if self.refusal and not refusal:  # connections that were opened in the meantime may be read-only
+                isolation.replace_connections(connections[self.alias])
+        finally:
+            self.answers.append(refusal)
+            self._wake()
 
     def read_answer(self) -> None:
         if not self.answers:
