@@ -48,6 +48,9 @@ if context := os.environ.get("DHARA_TEST_DECIMALS"):
 if "COVERAGE_PROCESS_START" in os.environ:
     # Sent in place of SIGKILL when a test ends. coverage.py has patched `_exit()` to save its data first.
     signal.signal(signal.SIGXCPU, lambda *_: os._exit(128 + signal.SIGKILL))
+    from tests.coverage_saves import protect_saves
+
+    protect_saves()
 if "MUTANT_SURVEY" in os.environ:
     from tests.mutants.survey import watch
 

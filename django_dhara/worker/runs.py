@@ -420,6 +420,7 @@ class Endings(dict[Run, Ending]):
         """Remove an outcome that the database has accepted or rejected, and reset `waiting_since`."""
         self.waiting_since = monotonic()
         self._timeouts.pop(run, None)
+        self.undecided.pop(run, None)
         return self.pop(run)
 
     def count_timeout(self, run: Run) -> int:

@@ -76,10 +76,11 @@ def test_reports_child_processes_that_do_not_start(patient, worker):
     worker(name="hangs", concurrency=0)
     finding = patient.has("dhara.D076")
     assert finding.what == "hangs"
-    assert finding.do.startswith("Read the worker's log on here, ")
+    assert finding.do.startswith("Read the worker's log on here. ")
 
 
 def test_reports_mixed_worker_versions_long_after_a_deploy(patient, worker):
+    patient.options["ASYNC_CONNECTIONS"] = 10  # three workers could otherwise use up the connections
     worker(name="old", version="0.0.9", age=90_000)
     worker(name="new", age=60)
     assert patient.is_well()

@@ -311,6 +311,7 @@ def test_only_committed_enqueues_are_counted(commits):
 
 
 def test_enqueue_counters_of_known_functions_start_at_zero(monkeypatch):
+    monkeypatch.setattr(counters, "max_series", 100_000)  # the whole suite declares more functions than the default
     add = "dhara_tasks_enqueued_total", "default", "default", "tests.app.tasks.add"
     assert told(ProcessFamilies())[add] == 0
     monkeypatch.setattr(counters, "max_series", 3)

@@ -52,6 +52,7 @@ def site(server, tmp_path):
     if rule not in rules.read_text():
         rules.write_text(rule + rules.read_text())
         rows("SELECT pg_reload_conf()")
+    rows("TRUNCATE dhara_alert_state, dhara_alert")  # an incident of an earlier test would not be announced again
     rows("DROP ROLE IF EXISTS site")
     rows("CREATE ROLE site LOGIN PASSWORD 'old' IN ROLE pg_read_all_data, pg_write_all_data")
     url = url_of(server.parameters | {"user": "site:old"})

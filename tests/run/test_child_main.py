@@ -14,6 +14,7 @@ from django_dhara import task
 from django_dhara.errors import LeaseLost
 from django_dhara.run import execution, interrupts
 from django_dhara.run.child_main import Child
+from django_dhara.run.state import Stop
 from tests.support.polling import until
 from tests.support.runs import a_run
 
@@ -91,3 +92,14 @@ def test_a_cancellation_is_repeated_until_it_is_safe_and_then_raised_once(monkey
     with pytest.raises(error):
         call_from(module, canceler.on_signal)
     canceler.on_signal(None)
+
+
+@pytest.mark.parametrize("reason", [Stop.TIMED_OUT, Stop.LEASE_LOST, Stop.INTERRUPTED])
+def test_a_child_confirms_a_cutoff_and_cancels_its_function_once_unless_it_will_be_killed(child, pipe, reason):
+    child._current, child._canceler = (run := a_run()), Mock()
+    run.usages.add(usage := Mock())
+    for at_risk in (False, True):
+        child._dispatch_message("state", False, False, at_risk, reason)
+    until(pipe[0].poll)
+    assert (pipe[0].recv(), usage.abort.called) == (("cut off", reason), True)
+    assert child._canceler.cancel.call_count == isinstance(run.cutoff, CancelledError) == (reason != Stop.TIMED_OUT)
