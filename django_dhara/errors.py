@@ -236,8 +236,8 @@ class ChildDied(Recorded):
 class TaskTimeout(Recorded, TimeoutError):
     """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
 
-    If the task will be retried while the timed-out function is still running on a thread, the function's database
-    queries raise this exception.
+    If the task will be retried while the timed-out function is still running on a thread, the function's next database
+    query raises this exception. If the function swallows it, later queries raise CancelledError.
     """
 
 

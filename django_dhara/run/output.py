@@ -89,7 +89,7 @@ class _Output:
         return size
 
     def _write_part(self, data: memoryview) -> int:
-        """O_NONBLOCK is no option, because it would also apply to all other processes that share the descriptor."""
+        """Write without O_NONBLOCK, which would also apply to all other processes that share the descriptor."""
         if not self._has_reader:
             return os.write(self._descriptor, data)
         if hasattr(os, "RWF_NOWAIT"):  # this keeps a long line in one piece
@@ -98,14 +98,14 @@ class _Output:
             except OSError as error:
                 if error.errno is None:
                     raise
-            except NotImplementedError:
+            except NotImplementedError:  # the system lacks the flag, so use the slower way below
                 pass
         if not _poll(self._descriptor, select.POLLOUT, 0.0 if self._problem else STALL_SECONDS):
             raise OSError(0, "its reader has stopped reading")
         return os.write(self._descriptor, data[: select.PIPE_BUF])
 
     def follow_reader(self) -> None:
-        """Use the null device while there is no reader, or SIGPIPE would kill the programs that functions start."""
+        """Write to the null device while the reader is gone, so that SIGPIPE does not kill a function's programs."""
         if not self._has_reader:
             return
         is_gone = _poll(self._original or self._descriptor, 0, 0.0) & (select.POLLERR | select.POLLHUP)
