@@ -39,7 +39,7 @@ import django_dhara
 from benchmarks import estimate
 from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, routes  # noqa: F401 - the addresses declare all calls
-from django_dhara.conf import project
+from django_dhara.conf import defaults, project
 from django_dhara.enqueue import general
 from django_dhara.run import execution
 from django_dhara.steps.running.step_methods import StepMethods
@@ -49,11 +49,13 @@ from django_dhara.telemetry import log_lines
 def options_table() -> str:
     """Every option of a queue backend, and why it is as it is, from the `#:` comments in conf/options.py."""
     rows = ["| option | default | limits | why |", "|---|---|---|---|"]
-    for name, reason in reasons(conf.Options).items():
-        option = conf.OPTIONS[name]
+    why = reasons(conf.Options)
+    for name, option in conf.OPTIONS.items():
         limits = " to ".join(_number(option.metadata[end]) for end in ("at_least", "at_most") if end in option.metadata)
-        default = _number(option.default) if limits else f"`{option.default!r}`"
-        rows.append(f"| `{name.upper()}` | {default} | {limits} | {reason} |")
+        value = defaults.NEW_VALUES.get(name, option.default)
+        default = _number(value) if type(value) in (int, float) else f"`{value!r}`"
+        mark = " †" if name in defaults.NEW_VALUES else ""
+        rows.append(f"| `{name.upper()}` | {default}{mark} | {limits} | {why[name]} |")
     return "\n".join(rows)
 
 

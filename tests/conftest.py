@@ -23,7 +23,7 @@ from django_dhara.run import isolation
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
-pytest.register_assert_rewrite("tests.support")
+pytest.register_assert_rewrite("tests.support", "tests.defaults.rows")
 pytest_plugins = ["tests.support.outcomes", "tests.support.rotation", "tests.support.second_tries"]
 
 from tests.support.effort import examples  # noqa: E402
@@ -350,6 +350,12 @@ def strict_replays(settings):
     """Set STRICT_REPLAYS. Request this fixture before any that replaces the backend."""
     default = settings.TASKS["default"]
     settings.TASKS = settings.TASKS | {"default": default | {"OPTIONS": default["OPTIONS"] | {"STRICT_REPLAYS": True}}}
+
+
+@pytest.fixture
+def new_defaults(settings):
+    """Adopt the newest defaults in this process. A worker needs `DHARA_TEST_DEFAULTS="1.1"`."""
+    settings.DHARA = settings.DHARA | {"DEFAULTS": "1.1"}
 
 
 @pytest.fixture

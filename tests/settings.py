@@ -24,6 +24,8 @@ if "DATABASE_URL" not in os.environ:
     # Two test runs on one machine share the private server, but not their tables.
     DATABASES["default"]["TEST"] = {"NAME": f"test_dhara_{os.getpid()}"}
 TASKS["default"]["OPTIONS"] = {"LEASE_SECONDS": 2.0, "SWEEP_SECONDS": 0.3, "POLL_SECONDS": 0.2}
+# Most tests are programs that must keep working without the new defaults. tests/defaults compares both sets.
+DHARA = {"DEFAULTS": version} if (version := os.environ.get("DHARA_TEST_DEFAULTS")) else {}
 if "DHARA_TEST_DB" in os.environ:
     # A worker that a test has started: on the test's database, and with all that it has to say. It shows no pages, and
     # children that need not import those start sooner.
@@ -65,4 +67,4 @@ if path := os.environ.get("DHARA_TEST_EVENTS"):
 
     report_to(path)
     INSTALLED_APPS.append("django_dhara.contrib.sentry")
-    DHARA = {"SENTRY_ATTEMPTS": True}
+    DHARA |= {"SENTRY_ATTEMPTS": True}

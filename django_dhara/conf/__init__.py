@@ -1,6 +1,7 @@
 """Reads and validates the settings: each backend's `OPTIONS`, and the project-wide `DHARA` setting.
 
 cores.py    the number of child processes for `PROCESSES = "auto"`
+defaults.py the table behind `DHARA["DEFAULTS"]`
 options.py  the options of a backend, with their limits and environment variables
 project.py  the setting `DHARA`
 routes.py   the option `ROUTES`

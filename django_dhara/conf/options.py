@@ -2,7 +2,7 @@
 
 The option `lease_seconds` is `LEASE_SECONDS` in `TASKS[alias]["OPTIONS"]` and `DHARA_LEASE_SECONDS` in the environment.
 A worker's flag overrides the environment, the environment overrides OPTIONS, and OPTIONS override the defaults.
-An empty environment variable counts as unset.
+An empty environment variable counts as unset. The defaults here are those of 1.0; `defaults.py` has the newer ones.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ import math
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import Field, dataclass, field, fields
+from dataclasses import Field, dataclass, field, fields, replace
 from typing import Any, Literal, NamedTuple
 from urllib.parse import urlsplit
 
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara.conf import defaults
 from django_dhara.conf.cores import choose_processes
 from django_dhara.conf.routes import Route
 from django_dhara.conf.routes import parse as parse_routes
@@ -70,8 +72,9 @@ class Options:
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number_field(100, at_least=0, at_most=10_000)
     #: Number of connections to each database that a worker's `async def` functions
-    #: [share](database.md#connections-of-async-functions); 0 means no bound, so each function may have its own.
-    async_connections: int = number_field(0, at_least=0, at_most=10_000)
+    #: [share](database.md#connections-of-async-functions). "auto" means as many as `CONCURRENCY`, and 0 means no bound,
+    #: so each function may have its own.
+    async_connections: int | Literal["auto"] = number_field(0, at_least=0, at_most=10_000)
     #: How long a query waits for one of those connections before it raises `NoFreeConnection`.
     async_connection_wait_seconds: float = number_field(30.0, at_least=0.01, at_most=86_400)
     #: Maximum number of tasks that a worker claims in advance. A worker prefetches only while its tasks finish quickly,
@@ -92,10 +95,17 @@ class Options:
     #: How long a canceled function that runs in a child process is given to clean up after it receives CancelledError.
     #: After that, the process is killed.
     cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
+    #: If a function sees a requested cancellation in `context.canceled` and then returns, its task is CANCELED, and an
+    #: atomic task rolls back. If this is off, the task is COMPLETED.
+    cancel_on_return: bool = False
 
     #: Number of failed runs after which a task is marked DEAD. A lost run (one whose worker died or lost its lease)
     #: counts as a failure only if this option is set to 1.
     max_attempts: int = number_field(5, at_least=1, at_most=10_000)
+    #: A task with `max_attempts=1` does not start again after a shutdown has interrupted it, but is DEAD.
+    start_once: bool = False
+    #: A task from `command()` has `MAX_ATTEMPTS` attempts. If this is off, it has one, unless it sets `max_attempts`.
+    retry_commands: bool = True
     #: Number of lost runs after which a task is marked DEAD, because the task itself may be crashing its workers.
     max_lost: int = number_field(20, at_least=1, at_most=10_000)
     #: Maximum number of [suspects](../topics/workers.md#tasks-of-a-dead-worker) (tasks that were running when a worker
@@ -109,6 +119,10 @@ class Options:
     backoff_base_seconds: float = number_field(1.0, at_least=0.001, at_most=86_400)
     #: The longest delay between two attempts.
     backoff_cap_seconds: float = number_field(300.0, at_least=0.001, at_most=31 * _DAY)
+    #: `by_exception()` without a default and `Retry` without a delay follow the backoff of the project.
+    inherit_backoff: bool = False
+    #: [End the retries](retries.md#when-retries-end-early) of a task at its expiry, and at its schedule's next slot.
+    retry_deadlines: bool = False
     #: How long a run may take before it counts as failed.
     timeout_seconds: float = number_field(3600.0, at_least=0.1, at_most=31 * _DAY)
     #: Stop the queries of a timed-out function on a thread even if no retry follows. If this is off, the last attempt
@@ -117,6 +131,18 @@ class Options:
     #: Maximum number of timed-out functions that may keep running on threads. If this is exceeded, the worker drains
     #: and exits with code 1.
     max_abandoned: int = number_field(10, at_least=1, at_most=1000)
+
+    #: Make a task DEAD if its writes are rolled back because its function has left a transaction open.
+    strict_transactions: bool = False
+
+    #: Let hooks give idempotency keys and unique tasks a scope, such as a tenant. Followers inherit that scope.
+    scoped_keys: bool = False
+    #: Raise an error if a CANCELED task has the idempotency key of a new call, instead of returning that task.
+    refuse_canceled_keys: bool = False
+    #: Keep the types of a dict's keys, or refuse the call. If this is off, the keys become strings.
+    keep_dict_keys: bool = False
+    #: The default of `typed` in requests to the HTTP API.
+    api_typed: bool = False
 
     #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.
     max_payload_bytes: int = number_field(1_000_000, at_least=100, at_most=50_000_000)
@@ -130,6 +156,15 @@ class Options:
     #: Make a durable task DEAD, instead of logging a warning, if a replay
     #: [takes another path](steps.md#when-a-replay-takes-another-path) than its stored steps.
     strict_replays: bool = False
+    #: A step that starts while a failed step's exception is being handled must be in `context.cleanup()` or
+    #: `context.fallback()`.
+    declared_cleanup: bool = False
+    #: `run_all()` raises the error of a task that dies, and replays a durable task after each step.
+    strict_tests: bool = False
+
+    #: For the result of `chain()` or `batch()`, `cancel()`, `wait()` and `when="dead"` cover all tasks that the call
+    #: has created. If this is off, they only cover the last task.
+    whole_flows: bool = False
 
     #: Which runs keep their [log](../topics/logs.md): "auto" for failed and long runs, "always" or "never".
     keep_logs: str = field(default="auto", metadata={"choices": ("auto", "always", "never")})
@@ -179,6 +214,42 @@ class Options:
     #: any text.
     unchecked_functions: tuple[str, ...] = ()
 
+    # The rules that the project has not set itself. This is not an option.
+    unset_rules: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    # The bits that a new task stores; see `defaults.RULES`.
+    rules: int = field(init=False, compare=False, repr=False)
+    _for_task: dict[int, Options] = field(init=False, compare=False, repr=False, default_factory=dict)
+
+    def __post_init__(self) -> None:
+        bits = (1 << bit for bit, name in enumerate(defaults.RULES) if self._is_new(name) and self._is_kept(name))
+        object.__setattr__(self, "rules", sum(bits))
+
+    def for_task(self, rules: int) -> Options:
+        """Return these options with the rules under which a task was enqueued.
+
+        A rule that the project has declined stays off, so that a task that has died of it can be retried.
+        """
+        if rules not in self._for_task:
+            kept = {
+                name: defaults.NEW_VALUES[name] if rules >> bit & 1 else OPTIONS[name].default
+                for bit, name in enumerate(defaults.RULES)
+                if self._is_kept(name)
+            }
+            self._for_task[rules] = replace(self, **kept)
+        return self._for_task[rules]
+
+    def _is_new(self, rule: str) -> bool:
+        return bool(getattr(self, rule) == defaults.NEW_VALUES[rule])
+
+    def _is_kept(self, rule: str) -> bool:
+        """Whether each task keeps the value that this rule had when it was enqueued."""
+        return rule in self.unset_rules or (self._is_new(rule) and rule not in defaults.APPLY_AT_ONCE)
+
+    @property
+    def async_connection_bound(self) -> int:
+        """The number of connections that `async def` functions share, or 0 if there is no bound."""
+        return self.concurrency if self.async_connections == "auto" else self.async_connections
+
     @property
     def slots(self) -> int:
         """The number of synchronous functions that can run at the same time."""
@@ -207,7 +278,7 @@ class Problem(NamedTuple):
     message: str
 
 
-OPTIONS: dict[str, Field[Any]] = {f.name: f for f in fields(Options)}
+OPTIONS: dict[str, Field[Any]] = {f.name: f for f in fields(Options) if f.compare}
 
 
 def read_options(
@@ -225,7 +296,33 @@ def read_options(
     """
     for problem in find_problems(alias, given, environ, **flags):
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
-    return Options(**{name: parse(name, raw) for name, _, raw in _iter_raw_values(alias, given, environ, flags)})
+    values = {name: parse(name, raw) for name, _, raw in _iter_raw_values(alias, given, environ, flags)}
+    return _with_defaults(values, _read_version())
+
+
+def _with_defaults(values: dict[str, Any], version: str) -> Options:
+    return Options(**defaults.values_of(version) | values, unset_rules=frozenset(defaults.RULES - values.keys()))
+
+
+def _read_version() -> str:
+    """Read `DHARA["DEFAULTS"]`.
+
+    Raises:
+        ImproperlyConfigured: the value is invalid.
+    """
+    project = getattr(settings, "DHARA", None)
+    if not isinstance(project, Mapping) or "DEFAULTS" not in project:
+        return defaults.VERSIONS[0]
+    try:
+        return defaults.parse_version(project["DEFAULTS"])
+    except ValueError as error:
+        raise ImproperlyConfigured(f"DHARA['DEFAULTS'] {error}, not {short_repr(project['DEFAULTS'])}.") from None
+
+
+def _read_version_with_fallback() -> str:
+    with suppress(ImproperlyConfigured):  # a system check reports it
+        return _read_version()
+    return defaults.VERSIONS[0]
 
 
 def find_problems(
@@ -248,7 +345,7 @@ def find_problems(
             yield Problem(
                 "value", name, where, f"{error}, not {short_repr(raw)}." if OPTIONS[name].repr else f"{error}."
             )
-    yield from _find_conflicts(alias, Options(**values))
+    yield from _find_conflicts(alias, _with_defaults(values, _read_version_with_fallback()))
 
 
 def _find_conflicts(alias: str, options: Options) -> Iterator[Problem]:
@@ -268,7 +365,7 @@ def read_with_fallbacks(alias: str, given: object, environ: Mapping[str, str] | 
     for name, _, raw in _iter_raw_values(alias, given if isinstance(given, Mapping) else {}, environ, {}):
         with suppress(ValueError):
             values[name] = parse(name, raw)
-    return Options(**values)
+    return _with_defaults(values, _read_version_with_fallback())
 
 
 def _iter_raw_values(
@@ -312,8 +409,8 @@ def parse(name: str, raw: Any) -> Any:
     """
     if name == "routes":
         return parse_routes(raw)
-    if name == "processes":
-        return _parse_processes(raw)
+    if name in ("processes", "async_connections"):
+        return _parse_number_or_auto(name, raw)
     return parse_field_value(OPTIONS[name], raw)
 
 
@@ -337,11 +434,11 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
     return _check_bounds(option, _parse_int(raw) if isinstance(default, int) else _parse_seconds(raw))
 
 
-def _parse_processes(raw: Any) -> Any:
+def _parse_number_or_auto(name: str, raw: Any) -> Any:
     if isinstance(raw, str) and raw.strip().lower() == "auto":
-        return choose_processes()
+        return choose_processes() if name == "processes" else "auto"
     try:
-        return parse_field_value(OPTIONS["processes"], raw)
+        return parse_field_value(OPTIONS[name], raw)
     except ValueError as error:
         raise ValueError(f'{error} or "auto"') from None
 

@@ -15,6 +15,7 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara.conf.defaults import VERSIONS, parse_version
 from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr, url_field
 
 #: The minimum length of a secret in the settings, such as OBSERVE_TOKEN.
@@ -75,6 +76,10 @@ def parse_addresses(raw: Any) -> tuple[str, ...]:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectSettings:
     """The settings in `DHARA`. Each key is the field's name in uppercase."""
+
+    #: The version whose [defaults](../howto/upgrades.md#adopt-the-new-defaults) all backends use. Set it to "1.1" in a
+    #: new project.
+    defaults: str = field(default=VERSIONS[0], metadata={"parse": parse_version})
 
     #: Modules to import in addition to each app's `tasks` and `topics`, such as `["shop.jobs"]`. A package is imported
     #: with its submodules, and `"*.jobs"` stands for the `jobs` module of each app. See

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 from django_dhara.encoding.payload import OPTIONS_KEY
@@ -27,6 +28,8 @@ RESULT_TYPE = "result_type"
 CORRECTIONS = "corrections"
 #: The metadata key that lists the model instances among the arguments; see `objects.py`.
 OBJECTS = "objects"
+#: The metadata key that holds the rules under which the task was enqueued; see `conf/defaults.py`.
+RULES = "rules"
 #: The errors from reading an option. Another program may have written the row.
 _MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 
@@ -35,6 +38,24 @@ def added(metadata: str | None, task: object) -> str | None:
     """Return the metadata as JSON text, with the task's rare options added if it has any."""
     options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None and value is not False}
     return with_options(metadata, options) if options else metadata
+
+
+def with_rules(metadata: str | None, rules: int) -> str | None:
+    """Add `Options.rules` to a new task's metadata (JSON text). A task under the rules of 1.0 stores nothing."""
+    if not rules:
+        return metadata
+    return with_options(metadata, {RULES: rules}) if metadata else _only_rules(rules)
+
+
+@cache
+def _only_rules(rules: int) -> str:
+    return with_options(None, {RULES: rules})
+
+
+def rules(metadata: Any) -> int:
+    """Return the argument for `Options.for_task()` from a row's metadata, parsed or as JSON text."""
+    value = _get(_parse_if_it_has(metadata, RULES), RULES)
+    return value if type(value) is int and value > 0 else 0
 
 
 def with_options(metadata: str | None, options: Mapping[str, Any]) -> str:
@@ -50,7 +71,7 @@ def merged(metadata: str | None, entries: Mapping[str, Any]) -> str:
 
 def read(metadata: str | None, name: str) -> float | None:
     """Read one option from a row's metadata (JSON text). Returns None if it is missing or not a positive number."""
-    if not metadata or OPTIONS_KEY not in metadata:
+    if not metadata or name not in metadata:
         return None
     try:
         value: Any = json.loads(metadata)[OPTIONS_KEY][name]
@@ -91,10 +112,14 @@ def retention(metadata: Any) -> Retention:
 
 def is_corrected(metadata: Any) -> bool:
     """Return whether a row's metadata, parsed or as JSON text, has a history of corrections."""
-    if isinstance(metadata, str) and f'"{CORRECTIONS}"' in metadata:
+    return _get(_parse_if_it_has(metadata, CORRECTIONS), CORRECTIONS) is not None
+
+
+def _parse_if_it_has(metadata: Any, name: str) -> Any:
+    if isinstance(metadata, str) and f'"{name}"' in metadata:
         with suppress(*_MALFORMED):
-            metadata = json.loads(metadata)
-    return _get(metadata, CORRECTIONS) is not None
+            return json.loads(metadata)
+    return metadata
 
 
 def _get(metadata: Any, name: str) -> Any:

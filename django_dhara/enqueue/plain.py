@@ -19,6 +19,7 @@ from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.objects import list_objects
+from django_dhara.encoding.rare_options import with_rules
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
@@ -69,6 +70,7 @@ def enqueue_plain(
         "payload": encoded.text,
         "max_attempts": task.max_attempts or options.max_attempts,
         "timeout": task.timeout,
+        "metadata": with_rules(None, options.rules),
     }
     warn_if_other_transaction(connection)
     try:

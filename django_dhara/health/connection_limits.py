@@ -62,7 +62,7 @@ def count_for_coroutines(options: Options, selection: QueueSelection) -> int:
         for task in registry.importable()
     ):
         return 0
-    count = min(options.async_connections or options.async_concurrency, options.async_concurrency)
+    count = min(options.async_connection_bound or options.async_concurrency, options.async_concurrency)
     if pool := connections.settings[options.database]["OPTIONS"].get("pool"):
         sizes = {} if pool is True else pool
         size: int = sizes.get("max_size") or sizes.get("min_size", 4)  # the defaults of psycopg_pool

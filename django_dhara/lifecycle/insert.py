@@ -26,13 +26,13 @@ VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
         %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
 {_SKIP_DUPLICATE_KEYS}"""
-#: Inserts a task with no idempotency key, start time or metadata, which is the most common case. Omitting the unused
+#: Inserts a task with no idempotency key or start time, which is the most common case. Omitting the unused
 #: values and clauses, and spelling out the defaults, makes the statement faster to parse.
 INSERT_PLAIN = """
-INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout,
+INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout, metadata,
                         state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s, %(payload)s, %(max_attempts)s,
-        %(timeout)s, 'PENDING', statement_timestamp(), statement_timestamp(), 0, 0, 0, 0, '0')
+        %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp(), statement_timestamp(), 0, 0, 0, 0, '0')
 RETURNING enqueued_at
 """
 _ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
@@ -108,8 +108,8 @@ FROM unnest({unnest_arguments_sql()}) AS call({", ".join(NewTask._fields)})"""
 _INSERT_ANY = insert_from_sql(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _SKIP_DUPLICATE_KEYS
 
 
-_OPTIONAL_FIELDS = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
-_ALL_NONE = (None,) * 8
+_OPTIONAL_FIELDS = attrgetter("key", "run_at", "delay", "line", "awaits", "expires_at", "expires_in")
+_ALL_NONE = (None,) * 7
 
 
 def insert(

@@ -180,7 +180,7 @@ class BoundedThread(BorrowedThread):
         options = self._run.options
         return (
             f"No database connection became free within {options.async_connection_wait_seconds:g} s. ASYNC_CONNECTIONS "
-            f"is {options.async_connections}, and the connections are held by {self._bound.describe_holders()}. "
+            f"is {options.async_connection_bound}, and the connections are held by {self._bound.describe_holders()}. "
             "Hold them for less time, or raise ASYNC_CONNECTIONS or ASYNC_CONNECTION_WAIT_SECONDS."
         )
 

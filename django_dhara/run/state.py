@@ -157,6 +157,11 @@ class Run:
         return self.claim.id, self.claim.lease
 
     @property
+    def rules(self) -> Options:
+        """The options with the rules under which the task was enqueued. Read each of `defaults.RULES` from here."""
+        return self.options.for_task(rare_options.rules(self.claim.metadata))
+
+    @property
     def canceled(self) -> bool:
         """Whether the function should stop, because the task was canceled or the run has lost its lease."""
         return not self.stop_reasons.isdisjoint(_CANCELED)

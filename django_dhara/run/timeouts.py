@@ -48,7 +48,7 @@ def cut_off_if_retried(run: Run, outcome: Outcome | None) -> None:
     An atomic task can no longer commit, and a canceled one is not wanted, so neither may finish.
     """
     is_retried = run.claim.failures + 1 < run.claim.max_attempts and isinstance(outcome, TimedOut | None)
-    if run.cutoff is None and (is_retried or run.options.stop_last_attempt or run.is_atomic or run.canceled):
+    if run.cutoff is None and (is_retried or run.rules.stop_last_attempt or run.is_atomic or run.canceled):
         cutoff.cut_off(
             run, TaskTimeout(f"the run of task {run.claim.id} has exceeded its timeout of {run.timeout:g} s")
         )

@@ -128,7 +128,7 @@ class RowBuilder:
 def _build_metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
     metadata = hooks.collect_metadata(task, paths) if paths else getattr(task, "metadata", None)
     text = None if metadata is None else payload.encode_metadata(metadata, max_bytes=options.max_payload_bytes)
-    return rare_options.added(text, task)
+    return rare_options.with_rules(rare_options.added(text, task), options.rules)
 
 
 def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:

@@ -41,7 +41,7 @@ class Dispatcher:
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
         self._claim_sizer = MixedClaimSizer()
         self.signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
-        self._loop = AsyncExecutor(max(options.async_concurrency, 1), done, fail, options.async_connections)
+        self._loop = AsyncExecutor(max(options.async_concurrency, 1), done, fail, options.async_connection_bound)
         pass_on = self._loop.submit
         self._pool = ProcessExecutor(options.processes, done, pass_on, wake=wake, fail=fail, **child_limits(options))
         self._plain = self._pool if options.processes else ThreadExecutor(options.concurrency, done, pass_on, fail)

@@ -195,8 +195,8 @@ def _set_up():
     call_command("check", stderr=io.StringIO())  # imports the URLconf
 
 
-def _read_databases():
-    """Reload the DATABASES setting, which depends on this process's environment."""
+def _read_settings():
+    """Reload the settings DATABASES and DHARA, which depend on this process's environment."""
     from django.conf import settings
     from django.db import connections
 
@@ -204,7 +204,8 @@ def _read_databases():
         assert connection.connection is None, "a launcher has no connections"
         del connections[connection.alias]
     del sys.modules["example_project.settings"]
-    settings.DATABASES = runpy.run_path(sys.modules[SETTINGS].__file__)["DATABASES"]
+    values = runpy.run_path(sys.modules[SETTINGS].__file__)
+    settings.DATABASES, settings.DHARA = values["DATABASES"], values["DHARA"]
     connections.settings = connections.configure_settings(None)
 
 
@@ -216,5 +217,5 @@ if __name__ == "__main__":
     gc.freeze()  # a collection in a fork would copy all these pages
     sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
     if is_usual:
-        _read_databases()
+        _read_settings()
     execute_from_command_line(sys.argv)

@@ -1,0 +1,1 @@
+from tests.support.servers import crew, database  # noqa: F401

@@ -1,0 +1,51 @@
+"""Each row of the table of defaults does what it says, and the test backends agree with a real worker."""
+
+from importlib import import_module
+
+import pytest
+
+from django_dhara.conf.defaults import ROWS, VERSIONS
+from django_dhara.testing import run_all
+
+
+class Site:
+    """A project with one set of defaults. `runner` is "worker", or "database" or "memory" for `run_all()`."""
+
+    def __init__(self, version, runner, fixture):
+        self.is_new, self.runner, self.fixture = version != VERSIONS[0], runner, fixture
+        self._env = {"DHARA_TEST_DEFAULTS": version, "DHARA_LEASE_SECONDS": 30}
+
+    def start(self, *flags, **env):
+        """Start a real worker."""
+        return self.fixture("crew").start(*flags, **self._env | env)
+
+    def run(self, *results, **env):
+        """Run the tasks that are ready, and then refresh these results. `env` is for the real worker."""
+        if self.runner == "worker":
+            assert self.fixture("crew").run("dhara_worker", "--burst", **self._env | env).ends(60) == 0
+        else:
+            run_all()
+        for result in results:
+            result.refresh()
+
+
+def cases():
+    for row in ROWS:
+        name = row.name.replace(" ", "_")
+        try:
+            module = import_module(f"tests.defaults.rows.{name}")
+        except ModuleNotFoundError:  # WIP
+            continue
+        yield pytest.param(module, "worker", id=f"{name}-worker", marks=pytest.mark.thorough)
+        for runner in "database", "memory":
+            if runner not in getattr(module, "NOT_WITH", {}):
+                yield pytest.param(module, runner, id=f"{name}-{runner}")
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize(("row", "runner"), list(cases()))
+def test_row(row, runner, version, settings, request, commits):
+    settings.DHARA = {"DEFAULTS": version}
+    if runner == "memory":
+        request.getfixturevalue("dhara_manual")
+    row.check(Site(version, runner, request.getfixturevalue))
