@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from uuid import UUID
 
-from django_dhara.database.link_sql import COMPLETED
+from django_dhara.database.link_sql import COMPLETED, NOT_COMPLETED
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding.payload import OPTIONS_KEY
 
@@ -63,3 +63,23 @@ def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime 
     """
     parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since}
     execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)
+
+
+#: Selects the given tasks, once released, that have an upstream which was revived at or after `since`.
+_WAIT_FOR_EARLIER = f"""/* dhara:wait_for_earlier */
+UPDATE dhara_task AS task SET state = 'HELD', awaits = CASE WHEN {IS_HANDLER} THEN 'dead' ELSE 'ended' END
+WHERE id = ANY (%(id)s::uuid[]) AND coalesce(state IN ('PENDING', 'HELD') AND awaits IS NULL, false) AND EXISTS (
+    WITH RECURSIVE node(id, kind) AS (
+        SELECT task.id, 'AFTER'
+        UNION
+        SELECT link.*, 'PART' FROM node CROSS JOIN LATERAL (
+            SELECT upstream_id FROM dhara_link
+            WHERE {NOT_COMPLETED} AND owner_id = node.id AND kind = node.kind OFFSET 0) AS link)
+    SELECT FROM node WHERE kind = 'PART' AND (SELECT run_at >= %(since)s FROM dhara_task WHERE id = node.id))
+RETURNING id
+"""
+
+
+def wait_for_earlier(execute: Execute, revived: Sequence[UUID], *, since: datetime) -> None:
+    """Put tasks that this transaction has revived back on hold, if tasks that they depend on were revived before."""
+    execute(_WAIT_FOR_EARLIER, {"id": array(revived), "since": since})

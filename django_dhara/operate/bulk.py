@@ -19,12 +19,15 @@ from django.db.models.functions import Now
 
 from django_dhara import search
 from django_dhara.database import sql
+from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
 from django_dhara.database.sql import TooSlow
-from django_dhara.flows.wait_again import wait_for_revived
+from django_dhara.flows.wait_again import wait_for_earlier, wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
 from django_dhara.operate.transitions import Tally
+from django_dhara.search.conditions import conditions
 from django_dhara.search.sources import resolve_ids
+from django_dhara.states import REVIVABLE
 
 #: The number of tasks to fetch per search.
 SEARCH_SIZE = 5000
@@ -104,13 +107,14 @@ def _advance(
     alias: str, change: BulkChange, deadline: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
 ) -> None:
     counts = Counter(change.counts)
-    for ids, cursor in _next_batches(alias, change, batch):
+    batches = _next_batches(alias, change, batch)
+    for ids, cursor in _with_upstreams_first(alias, change, batch, batches) if change.verb == "revive" else batches:
         if ids:
             tally = tasks.change(cast("tasks.Verb", change.verb), ids, database=alias, **change.arguments)
             if revived_ids := tally.changed.get("revived"):
-                # Tasks are processed newest first, so an earlier batch may already have revived tasks that depend on
-                # the tasks in this batch.
+                # An earlier batch may already have revived tasks that depend on the tasks in this batch.
                 wait_for_revived(sql.on(alias), revived_ids, since=change.created_at)
+                wait_for_earlier(sql.on(alias), revived_ids, since=change.created_at)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)
@@ -139,6 +143,49 @@ def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[
             yield chunk, chunk[-1]
         yield chunks[-1], scan.last
         cursor, is_first = scan.last, False
+
+
+#: Selects the older tasks that the given ones wait for, directly or indirectly, and that may have failed.
+_UPSTREAMS = f"""/* dhara:failed_upstreams */
+WITH RECURSIVE node(id) AS (
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state || '' IN ('DEAD', 'CANCELED')
+    UNION
+    SELECT link.* FROM node CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link WHERE {NOT_COMPLETED} AND owner_id = node.id
+          AND (kind = 'AFTER' OR (kind = 'PART' AND status IN ({DEAD}, {CANCELED}))) OFFSET 0) AS link
+)
+SELECT id FROM node WHERE id < %(below)s AND (SELECT finished_at <= %(since)s FROM dhara_task WHERE id = node.id)
+ORDER BY id
+"""
+#: Selects the upstreams that have been revived ahead of the cursor. They may even have died again.
+_REVIVED_AHEAD = """/* dhara:revived_ahead */
+SELECT id FROM dhara_task AS task
+WHERE id = ANY (%(id)s::uuid[]) AND run_at > %(since)s AND coalesce(finished_at > %(since)s, true)
+  AND EXISTS (SELECT FROM dhara_link WHERE upstream_id = task.id AND kind <> 'WATCH' OFFSET 0)
+"""
+
+
+def _with_upstreams_first(
+    alias: str, change: BulkChange, batch: int, batches: Iterator[tuple[Sequence[UUID], UUID | None]]
+) -> Iterator[tuple[Sequence[UUID], UUID | None]]:
+    """Before each batch of a retry, yield the matching tasks that it waits for, oldest first, and keep the cursor.
+
+    Each step commits, so a task that was revived before its upstreams could start, or be canceled again.
+    """
+    execute, since = sql.on(alias), change.created_at
+    matches = conditions(resolve_ids(search.parse(change.search, is_kept=True), alias), alias, since)
+    failed = (
+        Task.objects.using(alias).filter(matches, state__in=REVIVABLE).select_for_update(skip_locked=True, no_key=True)
+    )
+    for ids, cursor in batches:
+        parameters = {"id": sql.array(ids), "below": min(ids, default=None), "since": since}
+        upstreams = [id_ for (id_,) in execute(_UPSTREAMS, parameters)]
+        # The next step repeats that query, so each step takes at least a fixed share of its rows.
+        for chunk in sql.chunks(upstreams, max(batch, len(upstreams) // 20)):
+            if matching_ids := list(failed.filter(id__in=chunk).values_list("id", flat=True)):
+                yield matching_ids, change.cursor
+        revived = {id_ for (id_,) in execute(_REVIVED_AHEAD, parameters)}
+        yield [id_ for id_ in ids if id_ not in revived], cursor
 
 
 def count_outcomes(tally: Tally) -> dict[str, int]:

@@ -124,6 +124,30 @@ def test_a_closing_task_waits_for_the_members_that_are_revived_with_it(commits, 
     assert [each.id for each in run_all()][size:] == [closing.id]
 
 
+@pytest.mark.parametrize("size", [2, 12])
+@pytest.mark.parametrize(("when", "outcome"), [("ended", "complete"), ("ended", "discard"), ("succeeded", "complete")])
+def test_a_bulk_retry_keeps_the_order_while_a_worker_runs_between_its_steps(commits, size, when, outcome):
+    closing = batch([echo.bind()] * size, then=echo.using(priority=9).bind(), when=when)
+    for _ in range(2):
+        end(claim(), "discard") if when == "ended" else closing.flow.cancel()
+    retry, ran = bulk.create("default", "revive", search.parse("")), []
+    while not retry.finished_at:
+        retry = bulk.step("default", retry.pk, seconds=0, batch=1)
+        while claims := claim():
+            ran += [str(each.id) for each in claims]
+            end(claims, outcome)
+    assert (ran[size:], retry.counts) == ([closing.id], {"revived": size + 1})
+
+
+def test_a_bulk_retry_leaves_out_upstreams_that_do_not_match(commits):
+    member = charge.enqueue()
+    closing = echo.using(after=member, when="ended").enqueue()
+    for _ in range(2):
+        end(claim(), "discard")
+    bulk.step("default", bulk.create("default", "revive", search.parse("function:echo")).pk, seconds=60)
+    assert states(member, closing) == ["DEAD", "PENDING"]
+
+
 @pytest.mark.parametrize("retry", RETRIES.values(), ids=RETRIES)
 def test_a_released_task_that_is_not_revived_does_not_wait_again(commits, retry):
     handler = batch([echo.bind()] * 2, then=echo.bind(), when="dead")
