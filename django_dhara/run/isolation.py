@@ -48,17 +48,21 @@ from django_dhara.telemetry.optimizations import expect, is_usable
 #: A space or a comment, which may stand between any two words of SQL.
 _GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
 _TEMPORARY = rf"(?:(?:local|global){_GAP}++)?temp(?:orary)?"
+#: An argument that cannot hide a comma or a parenthesis: a plain string or a placeholder, perhaps with a cast.
+_ARGUMENT = r"\s*+(?:'[^'\\]*+'|%s|%\(\w++\)s)(?:::\w++)?\s*+"
 #: Matches statements whose effect on the session may outlast the transaction. `SET LOCAL` does not match. DO and CALL
 #: match, because they can run anything, and so do nested comments, because a pattern cannot find their end. A hundred
 #: comment lines in a row match too, which ends a search that would otherwise take quadratic time.
 _ALTERS_SESSION = re.compile(
     rf"""(?:^|;) {_GAP}*+
-             (?: set\b (?!{_GAP}++ local {_GAP}) | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
+             (?: set\b (?!{_GAP}++ (?:local|transaction|constraints) {_GAP})
+               | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
        | \b (?: create {_GAP}++ (?:or {_GAP}++ replace {_GAP}++)? {_TEMPORARY}\b
               | (?<!\binsert\s) (?<!\bmerge\s) into {_GAP}++ {_TEMPORARY} (?:{_GAP}|")
               | update\b (?:{_GAP}|only|pg_catalog|[".])++ pg_settings\b
               | pg_temp (?:_\d+)? "? {_GAP}*+ \.
-              | (?:set_config|setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
+              | set_config "? {_GAP}*+ \( (?! (?:{_ARGUMENT},){{2}} \s*+ true \s*+ \) )
+              | (?:setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
        | /\* (?:(?!\*/).)*? /\*
        | \n [ \t]*+ (?:--[^\n]*+ \s*+){{100}}""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
