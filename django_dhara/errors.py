@@ -208,9 +208,13 @@ class Snooze(_DelayError):
 
 
 class Retry(_DelayError):
-    """Raise this in a task to fail the run and retry after `after` seconds, instead of the delay from `backoff`."""
+    """Raise this in a task to fail the run and retry after `after` seconds. Without `after`, the backoff applies."""
 
-    def __init__(self, after: float | timedelta = 0, message: str = "") -> None:
+    has_delay = True
+
+    def __init__(self, after: float | timedelta | None = None, message: str = "") -> None:
+        if after is None:
+            self.has_delay, after, message = False, 0, message or "the function asked for a retry"
         super().__init__(after, message)
 
 
@@ -242,11 +246,11 @@ class TaskTimeout(Recorded, TimeoutError):
 
 
 class TaskInterrupted(Recorded):
-    """The task was interrupted by worker shutdowns more often than `MAX_INTERRUPTED` allows."""
+    """The task was interrupted by worker shutdowns more often than it may be."""
 
 
 class TaskCanceled(Recorded):
-    """The task was canceled. Raise it when `context.canceled` is true to end the task as CANCELED."""
+    """The task was canceled. This is recorded if a function returns after it has seen that in `context.canceled`."""
 
 
 def exception_chain(

@@ -173,7 +173,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
         Raises:
             WaitTimeout: the task has not ended in time.
-            TaskFailed: it is DEAD or CANCELED, or one of its subtasks is.
+            TaskFailed: it is DEAD or CANCELED, or one of its subtasks is, or a dead task holds up its chain or batch.
             ResultMissing: it has completed, but its value could not be stored or was erased.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
@@ -195,12 +195,12 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         if not watch.is_in_transaction:
             return watch, False
         self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
-        part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
+        part = watch.find_obstacle(self.state)
         return watch, part.has_failed if part else self.is_finished
 
     def _return_or_raise(self, watch: Any) -> R:
         self._refresh_after_wait()
-        part = watch.find_incomplete_part() if self.state == State.COMPLETED else None
+        part = watch.find_obstacle(self.state)
         if self.state == State.COMPLETED and part is None:
             return self.return_value
         if not (part.has_failed if part else self.is_finished):
@@ -214,7 +214,8 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         failure = (
             describe_failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
         )
-        raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its subtask {failure}")
+        status = "cannot start, because task" if self.state == State.HELD else "has completed, but its subtask"
+        raise TaskFailed(f"Task {self.id} of {self.task.module_path} {status} {failure}")
 
     def _refresh_after_wait(self) -> None:
         try:

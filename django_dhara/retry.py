@@ -7,7 +7,8 @@ that failed. Each duration is a number of seconds or a timedelta.
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -99,6 +100,8 @@ class Never:
 
 #: The policy that never retries.
 NEVER = Never()
+#: The default of `by_exception()`. `select_policy()` recognizes this instance.
+_OMITTED = Exponential()
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +109,7 @@ class ByException:
     """A backoff policy that depends on the exception class, created by `by_exception()`."""
 
     policies: tuple[tuple[type[BaseException], Backoff], ...]
-    default: Backoff = field(default_factory=Exponential)
+    default: Backoff = _OMITTED
 
     def __call__(self, exception: BaseException, task_result: "TaskResult") -> float | timedelta | None:
         for exception_class, policy in self.policies:
@@ -145,7 +148,7 @@ def by_exception(
 
     Args:
         mapping: exception classes, each with a policy, seconds or a timedelta, or None for no retry.
-        default: the policy for all other exceptions; `exponential()` if omitted.
+        default: the policy for all other exceptions. If it is omitted, the backend's backoff applies.
 
     Raises:
         TypeError: a key is not an exception class, or a value is not a policy, a duration or None.
@@ -171,6 +174,18 @@ def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
     if not callable(value) and (isinstance(value, int | float) or to_timedelta(value) is not None):
         return Constant(value)
     raise TypeError(f"a backoff policy must be a callable, a number of seconds or None, not {value!r}")
+
+
+def select_policy(backoff: Backoff, exception: BaseException | None) -> Backoff | None:
+    """Return the policy that `by_exception()` names for this exception, or None if it names none.
+
+    Any other policy is returned as it is.
+    """
+    with suppress(Exception):  # a metaclass has raised; `delay_from()` meets and reports the same error
+        while type(backoff) is ByException and exception is not None:
+            matches = (policy for kind, policy in backoff.policies if isinstance(exception, kind))
+            backoff = next(matches, backoff.default)
+    return None if backoff is _OMITTED else backoff
 
 
 def delay_from(

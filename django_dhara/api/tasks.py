@@ -22,6 +22,7 @@ from django_dhara.operate.transitions import Tally
 from django_dhara.results import TaskResult
 from django_dhara.states import State
 from django_dhara.tasks import registry, shards
+from django_dhara.tasks.options import get_max_attempts
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
@@ -91,9 +92,8 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
     backend = scope.backend(result.backend)
     hidden_fields = {} if caller.has_access(VIEW_TASKS) else _HIDDEN
     if not result.duplicate:
-        task: Any = result.task
         new_task = serializers.serialize_enqueued(
-            result, task.max_attempts or backend.settings.max_attempts, caller, stored_row
+            result, get_max_attempts(result.task, backend.settings), caller, stored_row
         )
         return new_task.model_copy(update=hidden_fields) if stored_row else new_task
     alias = backend.settings.database

@@ -1,9 +1,10 @@
 """System checks. A definite mistake in the settings is an Error; anything that may be intentional is a Warning.
 
-There are four check functions, divided so that no message appears twice:
+There are five check functions, divided so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks the settings that all aliases share.
+- `check_defaults` names the newer defaults that the project has not adopted, in `check --deploy`.
 - `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`. The former
   also compares the waiting tasks with the code; see `waiting.py`.
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import django
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.utils.module_loading import import_string
@@ -36,7 +37,7 @@ from psycopg import IsolationLevel
 
 from django_dhara import conf, hooks
 from django_dhara.compat import is_callable
-from django_dhara.conf import project
+from django_dhara.conf import defaults, project
 from django_dhara.conf.shards import all_shards
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def install() -> None:
 
         celery_checks.install()
         register(check_declared)
+        register(check_defaults, deploy=True)
         import_module("django.tasks.checks" if django.VERSION >= (6, 0) else "django_tasks.checks")
 
 
@@ -233,6 +235,24 @@ def _check_dhara_setting() -> Iterator[CheckMessage]:
     for name in _IMPORT_PATH_SETTINGS:
         if path := getattr(project_settings, name):
             yield from _check_import_path(f"DHARA[{name.upper()!r}]", path)
+
+
+def check_defaults(**kwargs: Any) -> list[CheckMessage]:
+    """Name the newer defaults that the project has neither adopted nor declined."""
+    dhara_setting = getattr(settings, "DHARA", {})
+    if not isinstance(dhara_setting, Mapping) or "DEFAULTS" in dhara_setting:
+        return []
+    given = [backend.options for backend in _dhara_backends() if isinstance(backend.options, Mapping)]
+    names = [name for name in map(str.upper, defaults.NEW_VALUES) if not conf.get_env(f"DHARA_{name}")]
+    unset = {name.lower() for name in names if any(name not in options for options in given)}
+    missing = ", ".join(row.name for row in defaults.ROWS if not unset.isdisjoint(row.options))
+    oldest, *_, newest = defaults.VERSIONS
+    message = f"This project uses the defaults of Dhara {oldest}. Those of {newest} are safer for: {missing}."
+    hint = (
+        f'Read "Adopt the new defaults" in docs/howto/upgrades.md. Once no process of {oldest} is left, set '
+        f'DHARA["DEFAULTS"] to "{newest}". To keep the old defaults, set it to "{oldest}".'
+    )
+    return [Info(message, hint=hint, id="dhara.I002")] if missing else []
 
 
 def _check_import_path(setting_path: str, path: str) -> Iterator[CheckMessage]:

@@ -109,6 +109,7 @@ def _build_function(declaration: Declaration) -> Callable[..., str]:
         return _run(declaration, args[is_follower:], options)
 
     run_command.__doc__ = f"Run `manage.py {declaration}`."
+    vars(run_command)["dhara_is_command"] = True
     return run_command
 
 

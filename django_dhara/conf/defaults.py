@@ -34,7 +34,7 @@ ROWS = (
     Row("1.1", "cancellation", {"cancel_on_return": True}),
     Row("1.1", "canceled keys", {"refuse_canceled_keys": True}),
     Row("1.1", "tests", {"strict_tests": True}),
-    Row("1.1", "api", {"api_typed": True}),
+    Row("1.1", "API", {"api_typed": True}),
 )
 NEW_VALUES = {name: value for row in ROWS for name, value in row.options.items()}
 
@@ -72,3 +72,10 @@ def values_of(version: str) -> dict[str, Any]:
     """Return the options whose default in this version differs from that in `Options`."""
     adopted = VERSIONS[: VERSIONS.index(version) + 1]
     return {name: value for row in ROWS if row.since in adopted for name, value in row.options.items()}
+
+
+def needed_version(options: object) -> str | None:
+    """Return the version that all workers must have under these options, or None if any will do."""
+    names = {*RULES, "scoped_keys"} - APPLY_AT_ONCE
+    adopted = {name for name in names if getattr(options, name) == NEW_VALUES[name]}
+    return max((row.since for row in ROWS if not adopted.isdisjoint(row.options)), key=VERSIONS.index, default=None)

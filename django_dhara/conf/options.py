@@ -104,7 +104,8 @@ class Options:
     max_attempts: int = number_field(5, at_least=1, at_most=10_000)
     #: A task with `max_attempts=1` does not start again after a shutdown has interrupted it, but is DEAD.
     start_once: bool = False
-    #: A task from `command()` has `MAX_ATTEMPTS` attempts. If this is off, it has one, unless it sets `max_attempts`.
+    #: A task from `command()` has `MAX_ATTEMPTS` attempts. If this is off, it has one, unless it sets `max_attempts`
+    #: or `backoff`.
     retry_commands: bool = True
     #: Number of lost runs after which a task is marked DEAD, because the task itself may be crashing its workers.
     max_lost: int = number_field(20, at_least=1, at_most=10_000)
@@ -126,7 +127,8 @@ class Options:
     #: How long a run may take before it counts as failed.
     timeout_seconds: float = number_field(3600.0, at_least=0.1, at_most=31 * _DAY)
     #: Stop the queries of a timed-out function on a thread even if no retry follows. If this is off, the last attempt
-    #: may [finish its work](retries.md#when-a-run-is-cut-off) although its task is DEAD.
+    #: may finish its work although its task is DEAD. Atomic and canceled tasks are always
+    #: [cut off](retries.md#when-a-run-is-cut-off).
     stop_last_attempt: bool = False
     #: Maximum number of timed-out functions that may keep running on threads. If this is exceeded, the worker drains
     #: and exits with code 1.
@@ -230,7 +232,7 @@ class Options:
         A rule that the project has declined stays off, so that a task that has died of it can be retried.
         """
         if rules not in self._for_task:
-            kept = {
+            kept: dict[str, Any] = {
                 name: defaults.NEW_VALUES[name] if rules >> bit & 1 else OPTIONS[name].default
                 for bit, name in enumerate(defaults.RULES)
                 if self._is_kept(name)

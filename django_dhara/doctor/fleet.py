@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from django_dhara.conf import defaults
 from django_dhara.conf.shards import sharded_backends
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
@@ -110,13 +111,34 @@ def check_worker_versions(case: BackendContext) -> Iterator[Finding]:
     # running for longer than `deploy_seconds`.
     overlap_seconds = min((max(worker.age for worker in workers) for workers in by_version.values()), default=0.0)
     if len(by_version) > 1 and overlap_seconds > case.limits.deploy_seconds:
-        sorted_versions = sorted(
-            by_version, key=lambda version: [int(number) for number in re.findall(r"\d+", version)]
-        )
+        sorted_versions = sorted(by_version, key=_version_numbers)
         counts = format_list([f"{len(by_version[version])} of {version}" for version in sorted_versions])
         outdated_workers = [worker.name for version in sorted_versions[:-1] for worker in by_version[version]]
         yield MIXED_VERSIONS.finding(
             f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(outdated_workers)
+        )
+
+
+def _version_numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+TOO_OLD_FOR_DEFAULTS = ProblemType(
+    "dhara.D078", Severity.ERROR,
+    "A worker is older than the project's defaults",
+    "It ignores the rules of new tasks. For example, it may start a task with one attempt twice, or create a follower "
+    "without its tenant.",
+    "Stop or upgrade the older workers: {old}. Adopt new defaults only after that.",
+)  # fmt: skip
+
+
+def check_defaults(case: BackendContext) -> Iterator[Finding]:
+    needed = defaults.needed_version(case.options)
+    if old := [each for each in case.alive if needed and _version_numbers(each.version) < _version_numbers(needed)]:
+        versions = format_list(sorted({worker.version for worker in old}))
+        yield TOO_OLD_FOR_DEFAULTS.finding(
+            f"{format_count(len(old), 'worker')} of {versions}, with defaults of {needed}",
+            old=format_list([worker.name for worker in old]),
         )
 
 

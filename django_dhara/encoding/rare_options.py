@@ -30,6 +30,10 @@ CORRECTIONS = "corrections"
 OBJECTS = "objects"
 #: The metadata key that holds the rules under which the task was enqueued; see `conf/defaults.py`.
 RULES = "rules"
+#: For the task of a schedule: the seconds from its enqueueing to the next slot; see `run/deadlines.py`.
+NEXT_SLOT_IN = "next_slot_in"
+#: The marks of the tasks that one `chain()` or `batch()` has created; see `flows/groups.py`.
+GROUP, GROUP_ENDS = "group", "group_ends"
 #: The errors from reading an option. Another program may have written the row.
 _MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 
@@ -37,6 +41,7 @@ _MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueErro
 def added(metadata: str | None, task: object) -> str | None:
     """Return the metadata as JSON text, with the task's rare options added if it has any."""
     options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None and value is not False}
+    options |= getattr(task, "_group", None) or {}
     return with_options(metadata, options) if options else metadata
 
 
@@ -78,6 +83,11 @@ def read(metadata: str | None, name: str) -> float | None:
         return float(value) if value > 0 else None
     except _MALFORMED:
         return None
+
+
+def group(metadata: str | None) -> Any:
+    """Return the name of the task's group from a row's metadata (JSON text), or None."""
+    return _get(_parse_if_it_has(metadata, GROUP), GROUP)
 
 
 def replace_key(metadata: str | None) -> bytes | None:

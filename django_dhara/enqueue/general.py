@@ -30,7 +30,7 @@ from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, private
 from django_dhara.enqueue.rows import build_row, build_rows
 from django_dhara.errors import IdempotencyConflict, PayloadError
-from django_dhara.flows.link_tasks import link_new_tasks
+from django_dhara.flows.link_tasks import cover_groups, link_new_tasks
 from django_dhara.lifecycle.insert import insert, insert_similar
 from django_dhara.models import Task as TaskRow
 from django_dhara.results import TaskResult, read_results
@@ -147,6 +147,8 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
             _insert_rows(connection, backend, new_rows)
             extend_new_expiries(sql.on(connection.alias), rows)
         if waiting_rows := [row for row in new_rows if row.awaits and row.enqueued_at]:
+            if backend.settings.whole_flows:
+                cover_groups(connection.alias, waiting_rows)
             link_new_tasks(connection.alias, waiting_rows)
     first = {row.twin_key: row for row in new_rows}
     for row in rows:

@@ -28,7 +28,7 @@ from django_dhara.signals import calls_user_code, current_task, has_active_recei
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.instances import check_instances
-from django_dhara.tasks.options import NoDelay
+from django_dhara.tasks.options import NoDelay, get_max_attempts
 from django_dhara.tasks.shards import new_task_id
 from django_dhara.telemetry import counters, tracing
 
@@ -68,7 +68,7 @@ def enqueue_plain(
         "queue": task.queue_name,
         "priority": int(task.priority),
         "payload": encoded.text,
-        "max_attempts": task.max_attempts or options.max_attempts,
+        "max_attempts": get_max_attempts(task, options),
         "timeout": task.timeout,
         "metadata": with_rules(None, options.rules),
     }

@@ -1,6 +1,7 @@
 """Flows: tasks that wait for other tasks.
 
     operations.py  `chain()`, `batch()` and `Flow`
+    groups.py      lets the result of `chain()` or `batch()` stand for all of its tasks
     inputs.py      passes the results of other tasks as arguments
     links.py       the rows that record which task waits for which
     link_tasks.py  inserts the links of new tasks

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid4
 
@@ -15,9 +16,10 @@ from django_dhara.database.sql import chunks
 from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.flows import links
 from django_dhara.flows.follow_up import follow_up
+from django_dhara.flows.groups import find_groups
 from django_dhara.flows.links import NewLink
 from django_dhara.pruning.pins import pin
-from django_dhara.tasks.after import After, TaskSet
+from django_dhara.tasks.after import After, TaskSet, after_from_ids
 
 if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
@@ -39,6 +41,20 @@ class Waiter(NamedTuple):
     id: str
     after: After
     inputs: tuple[str, ...] = ()
+
+
+def cover_groups(database: str, rows: Sequence[Row]) -> None:
+    """Make each failure handler of a chain or a batch wait for all tasks of that group, and not only for its end."""
+
+    @cache
+    def widen(after: After, inputs: tuple[str, ...]) -> After:
+        groups = find_groups(sql.on(database), [*after.ids(), *inputs])
+        others = after_from_ids(str(member) for group in groups for member in group.members)
+        return After(after.tasks + others.tasks, after.sets + others.sets)
+
+    for row in rows:
+        if row.awaits == "dead":
+            row.after = widen(row.after or After(), row.inputs)
 
 
 def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:

@@ -20,6 +20,7 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.link_sql import ANY_STATUS
 from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, lock_tasks
+from django_dhara.flows.groups import form_group
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call
 from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, to_after
@@ -57,13 +58,14 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
         steps: calls created with `task.bind(...)`. An argument can also be a list of calls, which run in parallel.
 
     Returns:
-        The result of the last task, or a list of results if the last argument is a list.
+        The result of the last task, or a list of results if the last argument is a list. For `cancel()`, `wait()` and
+        `when="dead"`, it stands for the whole chain.
     """
     stages = [validate_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
     calls = route([call for stage in stages for call in stage])
     if not calls:
         return []
-    stages = [calls[start:end] for start, end in pairwise(accumulate(map(len, stages), initial=0))]
+    stages = form_group([calls[start:end] for start, end in pairwise(accumulate(map(len, stages), initial=0))])
     backend = backend_of(calls[0].task)
     can_bulk_insert = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
     with backend.atomic():
@@ -111,9 +113,10 @@ def batch(calls: Iterable[Call], *, then: Call[R], when: When | None = None) -> 
         when: the condition under which the final task runs; see `Task.using`.
 
     Returns:
-        The result of the final task.
+        The result of the final task. For `cancel()`, `wait()` and `when="dead"`, it stands for the whole batch.
     """
     final_call, *member_calls = route([*validate_calls([then], "batch"), *validate_calls(calls, "batch")])
+    member_calls, [final_call] = form_group([member_calls, [final_call]])
     with backend_of(final_call.task).atomic():
         members = enqueue_many(member_calls)
         return enqueue_many([final_call], after=members, when=when)[0]

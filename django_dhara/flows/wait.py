@@ -20,7 +20,7 @@ from django_dhara.database import notify, sql
 from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.errors import NotCommitted, WaitTimeout
-from django_dhara.flows import links
+from django_dhara.flows import groups, links
 from django_dhara.states import NOT_NEEDED, REVIVABLE, State
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ _INCOMPLETE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART
 
 
 class Part(NamedTuple):
-    """A subtask (see `context.add()`) that has failed or has not finished. `state` is None if it was deleted."""
+    """A subtask or an upstream that has failed or has not finished. `state` is None if it was deleted."""
 
     id: str
     state: str | None
@@ -106,6 +106,13 @@ class Watch:
         rows = execute(_INCOMPLETE_PART, {"id": self._task})
         return Part(*rows[0]) if rows else None
 
+    def find_obstacle(self, state: str, execute: sql.Execute | None = None) -> Part | None:
+        """Return an incomplete subtask of a completed task, or a dead task that holds up a chain or a batch."""
+        if state == State.HELD and self._options.whole_flows:
+            rows = (execute or sql.on(self._options.database))(groups.DEAD_UPSTREAM, {"id": self._task})
+            return Part(*rows[0]) if rows else None
+        return self.find_incomplete_part(execute) if state == State.COMPLETED else None
+
     def _has_ended(self) -> bool:
         time_left = max(self._deadline - monotonic(), MIN_STATEMENT_SECONDS)
         self._session.deadline_seconds = min(self._options.deadline_seconds, time_left)
@@ -121,7 +128,7 @@ class Watch:
     def _read_status(self) -> tuple[bool, str]:
         """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
-            part = self.find_incomplete_part(self._session.execute) if state == State.COMPLETED else None
+            part = self.find_obstacle(state, self._session.execute)
             self._last_status = f"its subtask {part.id} is {part.state}" if part else f"it is {state}"
             return part.has_failed if part else has_ended, queue
         if self.is_in_transaction:

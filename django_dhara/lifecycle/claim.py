@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, FrequentStatement, array, compile_queryset, condition, number, text
-from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.payload import OPTIONS_KEY, SLOT_KEY
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
@@ -69,6 +69,10 @@ class Claim:
     #: Whether the database must confirm that the task has not expired or been canceled since its claim. This applies to
     #: a task that has an expiry and has never started, and to a task that sets its own `max_lost`.
     confirms_start: bool = False
+    #: The seconds from the claim to the task's expiry, if it has one.
+    expires_in: float | None = None
+    #: Whether earlier runs have stored steps. This is only looked up for a task with an expiry or a schedule.
+    has_steps: bool | None = None
 
     @property
     def must_record_start(self) -> bool:
@@ -344,7 +348,10 @@ _START_RUN = """
               {metadata}, {checkpoint}, task.cancel_requested_at IS NOT NULL, task.enqueued_at, {times},
               date_part('epoch', statement_timestamp() - greatest(task.run_at, task.enqueued_at)),
               {history},
-              {is_last_loss}, {line}, {is_expired}, {is_paused}, {confirms_start}
+              {is_last_loss}, {line}, {is_expired}, {is_paused}, {confirms_start},
+              date_part('epoch', task.expires_at - statement_timestamp()),
+              CASE WHEN task.lease > 1 AND (task.expires_at IS NOT NULL OR task.metadata ? '{slot_key}')
+                   THEN EXISTS (SELECT FROM dhara_step WHERE task_id = task.id OFFSET 0) END
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
@@ -406,6 +413,7 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, confirms_start: s
         is_last_loss=f"task.attempted_at IS NULL AND {_IS_LAST_LOSS}",
         confirms_start=confirms_start,
         times=times,
+        slot_key=SLOT_KEY,
         **columns,
     )
 

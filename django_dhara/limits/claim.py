@@ -42,12 +42,18 @@ _MAY_START = f"""run_at <= statement_timestamp()
 _IN_KEY_GROUP = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
         AND priority = %(priority)s AND line = share.line"""
 _FROM_POSITION = f"{IN_LINE} AND {_IN_KEY_GROUP} AND (run_at, id) >= (share.line_at, share.line_id)"
-#: A task's payload if it is small and the task has no other contents, or NULL. The inner check is needed because the
+#: Whether a task's payload and metadata are small, and it has no other contents. The inner check is needed because the
 #: text of a value can be longer than its stored form.
-_SMALL_PAYLOAD = """CASE WHEN task.metadata IS NULL AND task.checkpoint IS NULL AND task.failures + task.lost = 0
-        AND pg_column_size(task.payload) <= least(%(payload_bytes)s::int, 1000)
-    THEN CASE WHEN octet_length(task.payload::text) <= %(payload_bytes)s::int THEN task.payload::text END END"""
-_START_RUN = start_run_sql(with_contents=False, line="task.line", payload=_SMALL_PAYLOAD, confirms_start=CONFIRMS_START)
+_IS_SMALL = """CASE WHEN task.checkpoint IS NULL AND task.failures + task.lost = 0 AND pg_column_size(task.payload)
+        + coalesce(pg_column_size(task.metadata), 0) <= least(%(payload_bytes)s::int, 1000)
+    THEN octet_length(concat(task.payload, task.metadata)) <= %(payload_bytes)s::int END"""
+_START_RUN = start_run_sql(
+    with_contents=False,
+    line="task.line",
+    payload=f"CASE WHEN {_IS_SMALL} THEN task.payload::text END",
+    metadata=f"CASE WHEN task.metadata IS NOT NULL AND {_IS_SMALL} THEN task.metadata::text END",
+    confirms_start=CONFIRMS_START,
+)
 
 #: The statement below consists of these CTEs:
 #: - `locked`: the keys that have not changed since they were read. If a row changes during the statement, the lock

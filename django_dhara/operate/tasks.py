@@ -22,6 +22,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
+from django_dhara.flows.groups import Group, find_groups
 from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
@@ -71,6 +72,8 @@ def cancel(
 ) -> CancelAnswer | list[CancelAnswer]:
     """Cancel one or more tasks. Dependent tasks that require their success are canceled too.
 
+    The result of `chain()` or `batch()`, or its id, stands for all tasks that the call has created.
+
     Args:
         task: the task's id, or the result of `enqueue`. If you pass a list, you get a list of outcomes, and deleted
             tasks are reported as "finished". With `key`, the task function instead.
@@ -78,7 +81,8 @@ def cancel(
 
     Returns:
         "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
-        It will not run again, but if this run succeeds it is COMPLETED. "finished": it had already ended.
+        It will not run again, but it is COMPLETED if this run succeeds without noticing. "finished": it had already
+        ended.
 
     Raises:
         TaskResultDoesNotExist: there is no such task (the exception is defined by Django).
@@ -86,7 +90,10 @@ def cancel(
     task, backend = resolve_key(task, key, backend, "cancel")
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
         return _cancel_all(list(task), backend)
-    outcome: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
+    task_id, backend = to_task_id(task), shards.locate(task, backend)
+    if groups := _find_groups([task_id], backend):
+        return _cancel_with_groups([task_id], groups, backend).get(task_id, "finished")
+    outcome: CancelAnswer = next(iter(_change_one("cancel", task_id, backend)), "finished")
     return outcome
 
 
@@ -101,10 +108,29 @@ def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
     def cancel_in(backend: str) -> None:
         remaining_ids = [id_ for id_ in ids_by_backend[backend] if id_ not in outcomes]
         if remaining_ids:
-            outcomes.update(change_each("cancel", remaining_ids, database=get_dhara_backend(backend).settings.database))
+            outcomes.update(_cancel_with_groups(remaining_ids, _find_groups(remaining_ids, backend), backend))
 
     shards.on_each(ids_by_backend, cancel_in)
     return [outcomes.get(id_, "finished") for id_ in ids]
+
+
+def _find_groups(ids: list[UUID], backend: str) -> list[Group]:
+    options = get_dhara_backend(backend).settings
+    return find_groups(sql.on(options.database), ids, only_whole=True) if options.whole_flows else []
+
+
+def _cancel_with_groups(ids: list[UUID], groups: list[Group], backend: str) -> dict[UUID, CancelAnswer]:
+    """Cancel later tasks first, since canceling an upstream would start a task that only waits for it to end."""
+    all_ids = [*dict.fromkeys([*ids, *(member for group in groups for member in group.members)])]
+    outcomes: dict[UUID, Any] = change_each("cancel", all_ids, database=get_dhara_backend(backend).settings.database)
+    for group in groups:
+        answers = {outcomes.get(member) for member in group.members}
+        for end in group.ends:
+            if "requested" in answers:
+                outcomes[end] = "requested"
+            elif "canceled" in answers:
+                outcomes.setdefault(end, "canceled")
+    return outcomes
 
 
 @blocking()

@@ -6,7 +6,7 @@ One run:
     state.py             `Run`, and its reasons to stop
     context.py           the context that a function receives
     unstarted.py         detects a call that has not run the function's body
-    backoff.py           the delay before a retry
+    backoff.py           the delay before a retry; deadlines.py says when it would be too late
     interrupts.py        raises soft timeouts and cancellations in a function; greenlets.py helps it
     timeouts.py          ends a run that has exceeded its timeout
     cutoff.py            ends the statements and transactions of a run that must stop

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
 from django_dhara import retry
 from django_dhara.compat import TaskError
 from django_dhara.errors import Retry, Snooze
+from django_dhara.run import deadlines
 from django_dhara.run.context import build_run_result
 from django_dhara.states import Error, State
-from django_dhara.tasks import Task
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry import log_lines
 
@@ -18,21 +20,48 @@ if TYPE_CHECKING:
 
 
 def get_retry_delay(run: Run, error: BaseException, described: Error, *, use_policy: bool = True) -> float | None:
-    """Return the seconds until the next attempt, or None if the task should not be retried.
+    """Return the seconds until the next attempt, or None if the task should not be retried; see `decide_retry`."""
+    return decide_retry(run, error, described, use_policy=use_policy)[0]
+
+
+def decide_retry(
+    run: Run, error: BaseException, described: Error, *, use_policy: bool = True
+) -> tuple[float | None, Error]:
+    """Return the seconds until the next attempt or None, and the error to store, which says if a retry is too late.
 
     The task's own backoff policy takes precedence over the backend's, unless `use_policy` is false. `described` is
     the storable form of `error`.
     """
-    if isinstance(error, Retry):
-        return get_requested_delay(error)
-    default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
-    task_policy = run.task.backoff if use_policy and isinstance(run.task, Task) else None
-    if task_policy is None:
+    policy = deadlines.choose_policy(run, error) if use_policy else None
+    if isinstance(error, Retry) and ((asked := get_requested_delay(error)) or _has_delay(run, error)):
+        delay: float | None = asked
+        is_default = False
+    else:
+        delay, is_default = _ask_policy(run, policy, error, described), policy is None
+    if delay is None and isinstance(error, Retry):  # the function's request overrides a policy that gives up
+        delay, is_default = _ask_policy(run, None, error, described), True
+    if delay is None or run.claim.failures + 1 >= run.claim.max_attempts or not deadlines.has_deadline(run):
+        return delay, described
+    if run.expects_no_retry:
+        delay, is_default = inf, True
+    note = deadlines.explain_if_late(run, delay, is_default=is_default, error=None if run.expects_no_retry else error)
+    return (None, replace(described, traceback=f"{described.traceback}{note}\n")) if note else (delay, described)
+
+
+def _has_delay(run: Run, error: Retry) -> bool:
+    return error.has_delay or not run.rules.inherit_backoff
+
+
+def _ask_policy(run: Run, policy: retry.Backoff | None, error: BaseException, described: Error) -> float | None:
+    if deadlines.has_deadline(run) and (delay := deadlines.fixed_delay(run, policy)) is not None:
+        return delay
+    default = deadlines.default_policy(run)
+    if policy is None:
         return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
     task_result = build_run_result(
         run, State.PENDING, TaskError(exception_class_path=described.class_path, traceback=described.traceback)
     )
-    seconds, policy_error = retry.delay_from(task_policy, error, task_result, default=default)
+    seconds, policy_error = retry.delay_from(policy, error, task_result, default=default)
     if policy_error is not None:
         log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=policy_error)
     return seconds

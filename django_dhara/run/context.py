@@ -80,9 +80,13 @@ class Context(TaskContext, StepMethods):
     def canceled(self) -> bool:
         """True if the function should stop: the task was canceled, or this run lost its lease or timed out.
 
-        Long functions should check this and return early.
+        Long functions should check this, and return early or raise `TaskCanceled`. Either way, a canceled task ends as
+        CANCELED. If the option `CANCEL_ON_RETURN` is off, only raising does that.
         """
-        return self._run.canceled or self._run.abandoned
+        run = self._run
+        should_stop = run.canceled or run.abandoned
+        run.has_seen_cancel |= should_stop and run.is_cancel_requested
+        return should_stop
 
     @property
     def stopping(self) -> bool:

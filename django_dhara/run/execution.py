@@ -53,7 +53,7 @@ from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.results import has_typed_value
-from django_dhara.run import backoff, interrupts, unstarted
+from django_dhara.run import backoff, deadlines, interrupts, unstarted
 from django_dhara.run.announcements import clear_locals
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.forks import forks
@@ -149,6 +149,8 @@ def admit(run: Run) -> Outcome | None:
     claim, task = run.claim, run.task
     if claim.is_expired:
         return CalledOff(EXPIRED)
+    if claim.failures and deadlines.is_expired_retry(run):
+        return _outcome_of_error(run, Discard("The task expired while it was waiting for a retry."))
     if isinstance(task, Task) and task.limits and not keys.has_all_limit_keys(claim.line, task.limits):
         return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or "", types=run.types))
     return HandedBack(line="") if claim.is_paused else None
@@ -201,6 +203,7 @@ def _execute_plain(run: Run) -> Outcome:
         _load_skipped_steps(run)
         raise
     unstarted.refuse(run, value)
+    run.raise_if_cancel_seen()
     _load_skipped_steps(run)
     return complete(run, value)
 
@@ -262,6 +265,7 @@ async def _aexecute(run: Run) -> Outcome:
             if run.types:
                 await sync_to_async(_restore_arguments)(run)
             value = await _acall(run)
+            run.raise_if_cancel_seen()
         await _aclose_steps(run)
     except BaseException as error:
         _close_steps(run)
@@ -415,7 +419,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
         return CalledOff(error_info.message or "The function raised Cancel.")
     if isinstance(error, Discard):
         return Discarded(error_info)
-    delay = backoff.get_retry_delay(run, error, error_info)
+    delay, error_info = backoff.decide_retry(run, error, error_info)
     if delay is None and run.task and issubclass(type(error), getattr(run.task.func, "dhara_expected_errors", ())):
         error_info = replace(error_info, fingerprint=EXPECTED + error_info.fingerprint)
     must_count = run.expects_no_retry or isinstance(error, Retry)
@@ -470,7 +474,7 @@ def time_out(run: Run, place: TracebackType | None = None, *, use_policy: bool =
     if run.seen:
         stack = payload.clean_text(TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
         error_info = replace(error_info, traceback=stack + error_info.traceback)
-    delay = backoff.get_retry_delay(run, error, error_info, use_policy=use_policy)
+    delay, error_info = backoff.decide_retry(run, error, error_info, use_policy=use_policy)
     return (Discarded(error_info) if delay is None else TimedOut(error_info, delay)), error
 
 

@@ -14,8 +14,10 @@ from uuid import UUID
 from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
+from django_dhara.errors import TaskCanceled
 from django_dhara.lifecycle import Claim
 from django_dhara.logs.lines import Line, LogBuffer
+from django_dhara.run import deadlines
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
 from django_dhara.tasks import Task, registry
@@ -135,6 +137,8 @@ class Run:
     sync_context: Any = None
     #: True once `context.is_last_attempt` has told the function that no attempt follows.
     expects_no_retry: bool = field(default=False, kw_only=True)
+    #: True once `context.canceled` has told the function of a requested cancellation.
+    has_seen_cancel: bool = field(default=False, kw_only=True)
     #: True if the function does not exist in this process.
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.
@@ -172,6 +176,10 @@ class Run:
         return not self.stop_reasons.isdisjoint(_ABANDONED)
 
     @property
+    def is_cancel_requested(self) -> bool:
+        return Stop.CANCELED in self.stop_reasons
+
+    @property
     def lost(self) -> bool:
         return Stop.LEASE_LOST in self.stop_reasons
 
@@ -182,7 +190,13 @@ class Run:
     @property
     def attempt(self) -> Attempt:
         claim = self.claim
-        return Attempt(claim.attempt, claim.failures, claim.failures + 1 >= claim.max_attempts)
+        is_last = claim.failures + 1 >= claim.max_attempts or deadlines.is_out_of_time(self)
+        return Attempt(claim.attempt, claim.failures, is_last)
+
+    @property
+    def age(self) -> float:
+        """The seconds from the enqueueing of the task to this claim."""
+        return self.claim.attempted_at.timestamp() - self.claim.enqueued_at.timestamp()
 
     @property
     def is_async(self) -> bool:
@@ -208,4 +222,10 @@ class Run:
     @property
     def survives_loss(self) -> bool:
         """Whether the task may run again if this run is lost or interrupted."""
-        return (rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)) != 1
+        max_lost = rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)
+        return max_lost != 1 if max_lost else not (self.claim.max_attempts == 1 and self.rules.start_once)
+
+    def raise_if_cancel_seen(self) -> None:
+        """Call this when a function has returned. If it knew of the cancellation, its work may be incomplete."""
+        if self.has_seen_cancel and self.rules.cancel_on_return:
+            raise TaskCanceled("the function returned after it had seen that its task was canceled")

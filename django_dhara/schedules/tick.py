@@ -16,7 +16,7 @@ from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, array
 from django_dhara.database.times import to_utc
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.lifecycle.insert import CALLS, NewTask, column_parameters, insert_from_sql
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.results import missing_task
@@ -242,7 +242,7 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
     try:
         recurrence, previous, rows = load_recurrence(schedule), schedule.last_slot, {}
         for slot in recurrence.due(to_utc(schedule.next_slot), now):
-            rows[slot] = build_slot_row(schedule, TaskSlot(schedule.name, slot, previous), options, line=line)
+            rows[slot] = build_slot_row(schedule, TaskSlot(schedule.name, slot, previous), options, line=line, now=now)
             previous = slot
         return _SlotPlan(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
@@ -318,16 +318,28 @@ def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None
 
 
 def build_slot_row(
-    schedule: DueSchedule | Definition, slot: TaskSlot, options: Options, *, line: str | None = None
+    schedule: DueSchedule | Definition,
+    slot: TaskSlot,
+    options: Options,
+    *,
+    line: str | None = None,
+    now: datetime | None = None,
 ) -> Row:
     """Build the row for a slot's task. Options that the schedule does not set come from the function.
+
+    Args:
+        now: when the task is enqueued, if that is later than its slot.
 
     Raises:
         InvalidTask, TypeError, ValueError: the stored options or arguments are invalid.
     """
     stored_payload = payload.read(schedule.payload)
     builder = RowBuilder(_get_scheduled_task(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
-    return builder.build(stored_payload, line=line)
+    row, now = builder.build(stored_payload, line=line), now or slot.slot
+    if options.retry_deadlines and (start := next_slot_and_start(load_recurrence(schedule), schedule.name, now)[1]):
+        seconds = start.timestamp() - now.timestamp()
+        row.metadata = rare_options.with_options(row.metadata, {rare_options.NEXT_SLOT_IN: seconds})
+    return row
 
 
 def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask:

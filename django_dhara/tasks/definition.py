@@ -51,7 +51,8 @@ class Task(DjangoTask, Generic[P, R]):
     and `R` is its return type.
     """
 
-    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
+    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1. If the option
+    #: `START_ONCE` is off, such a task still starts again after a shutdown has interrupted it.
     max_attempts: int | None = field(default=None, compare=False)
     #: `backoff(exception, task_result)` returns the time until the next attempt, or None for no retry. See `retry`.
     backoff: Backoff | None = field(default=None, compare=False)
@@ -80,7 +81,8 @@ class Task(DjangoTask, Generic[P, R]):
     after: After | None = field(default=None, compare=False)
     #: The outcome required of the tasks in `after`: "succeeded" (the same as None), "dead" or "ended".
     when: When | None = field(default=None, compare=False)
-    #: The task is CANCELED if it has not started by this time. A timedelta is measured from when the task is enqueued.
+    #: The task is CANCELED if it has not started by this time, and is not retried after it. A timedelta is measured
+    #: from when the task is enqueued.
     expires: datetime | timedelta | None = field(default=None, compare=False)
     #: Seconds for which the task is kept once it has COMPLETED. A DEAD or CANCELED task is kept at least this long.
     keep: float | None = field(default=None, compare=False)
@@ -92,6 +94,8 @@ class Task(DjangoTask, Generic[P, R]):
     aliases: Sequence[str] = field(default=(), compare=False)
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
+    # The mark that `chain()` or `batch()` stores in its tasks; see `flows/groups.py`.
+    _group: Mapping[str, Any] | None = field(default=None, compare=False, repr=False)
 
     if TYPE_CHECKING:  # Django implements these methods, but has no types for them without django-stubs
 

@@ -13,6 +13,7 @@ from django.conf import settings
 
 from django_dhara import retry
 from django_dhara.compat import InvalidTask, is_callable
+from django_dhara.conf import Options
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.payload import check_text
@@ -27,6 +28,14 @@ if TYPE_CHECKING:
 MAX_KEY_LENGTH = 255
 #: The maximum delay. A longer one is probably a mistake, and dates near the year 9999 break the code that reads them.
 MAX_DELAY = timedelta(days=36_500)
+
+
+def get_max_attempts(task: Any, options: Options) -> int:
+    """Return the number of failed runs after which a new task is DEAD."""
+    if attempts := getattr(task, "max_attempts", None):
+        return int(attempts)
+    runs_once = not options.retry_commands and hasattr(task.func, "dhara_is_command") and task.backoff is None
+    return 1 if runs_once else options.max_attempts
 
 
 class LimitOption:

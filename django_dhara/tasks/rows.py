@@ -21,6 +21,7 @@ from django_dhara.errors import add_note
 from django_dhara.states import State
 from django_dhara.tasks.after import MARK, After
 from django_dhara.tasks.definition import Task
+from django_dhara.tasks.options import get_max_attempts
 from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
@@ -92,14 +93,14 @@ class RowBuilder:
         metadata = _build_metadata(task, options, options.hooks if has_caller else ())
         if own_metadata:
             metadata = rare_options.merged(metadata, own_metadata)
-        key, attempts, timeout, delay = None, None, None, None
+        key, timeout, delay = None, None, None
         self._task, self._has_conditions = task, False
         if isinstance(task, Task):
-            key, attempts, timeout = task.idempotency_key, task.max_attempts, task.timeout
+            key, timeout = task.idempotency_key, task.timeout
             delay = task.delay.total_seconds() if task.delay else None
             self._has_conditions = bool(key or task.unique or task.after or task.when or task.limits or task.expires)
         #: The values of the `Row` fields `function` through `delay_seconds`, which are the same for every call.
-        self._fields = task.module_path, key, None, metadata, attempts or options.max_attempts, timeout, delay
+        self._fields = task.module_path, key, None, metadata, get_max_attempts(task, options), timeout, delay
 
     def build(self, encoded: payload.Encoded, input_ids: tuple[str, ...] = (), *, line: str | None = None) -> Row:
         """Return the row for these arguments.

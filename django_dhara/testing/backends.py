@@ -343,7 +343,7 @@ class _Watch:
     is_in_transaction = False
 
     def wait(self) -> None:
-        part = self.find_incomplete_part() if self.entry.state is State.COMPLETED else None
+        part = self.find_obstacle(self.entry.state)
         if (part or self.entry).state not in FINAL:
             status = f"has completed, but its subtask {part.id} is {part.state}" if part else f"is {self.entry.state}"
             raise WaitTimeout(
@@ -354,8 +354,8 @@ class _Watch:
     async def await_(self) -> None:
         self.wait()
 
-    def find_incomplete_part(self) -> Part | None:
-        part = graph.find_incomplete_part(self.entry)
+    def find_obstacle(self, state: State) -> Part | None:
+        part = (graph.find_incomplete_part if state is State.COMPLETED else graph.find_dead_upstream)(self.entry)
         return Part(str(part.id), part.state) if part else None
 
 
@@ -456,5 +456,7 @@ def _new_entry(alias: str, row: Row) -> Entry:
     entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)
     entry.state, entry.awaits, entry.inputs = row.state, row.awaits, row.inputs
     entry.after = _find_upstreams([*row.inputs, *(row.after.ids() if row.after else ())])
+    if row.awaits == "dead":
+        entry.after = graph.with_groups(entry.after)
     entry.expires_at = now + row.expires if isinstance(row.expires, timedelta) else row.expires
     return entry

@@ -34,6 +34,7 @@ from django_dhara.steps.records import Record
 from django_dhara.steps.running.decision import Decision
 from django_dhara.tasks import Call
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.options import get_max_attempts
 from django_dhara.tasks.shards import any_backend_of
 from django_dhara.testing.limits import record_throttle
 from django_dhara.testing.memory_steps import MemorySteps, StepTable, StoredStep
@@ -292,6 +293,6 @@ def _new_claim(task: DjangoTask, options: Options) -> Claim:
     values |= dict.fromkeys(("failures", "lost", "interrupted", "snoozed", "waited"), 0)
     values |= dict.fromkeys(("enqueued_at", "run_at", "started_at", "attempted_at"), timezone.now())
     values |= {"id": uuid4(), "function": task.module_path, "queue": task.queue_name, "priority": task.priority}
-    values["max_attempts"] = getattr(task, "max_attempts", None) or options.max_attempts
+    values["max_attempts"] = get_max_attempts(task, options)
     values["line"] = "".join(f"{limit.name}\n" for limit in getattr(task, "limits", None) or ())
     return Claim(**values)

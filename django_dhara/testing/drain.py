@@ -316,6 +316,7 @@ class Drain:
             reporter=_BufferedReporter(),
             lease_ends=float("inf"),
             taken=monotonic(),
+            skipped_seconds=self._elapsed.total_seconds(),
         )
 
     def _claim(self) -> Claim | None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from django.utils import timezone
 
+from django_dhara.encoding import rare_options
 from django_dhara.flows.tally import Members, Tally
 from django_dhara.states import EXPIRED, FINAL, NOT_NEEDED, QUEUED, State
 
@@ -64,6 +65,27 @@ def find_incomplete_part(step: Entry) -> Entry | None:
         part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED
     ]
     return min(incomplete_parts, key=lambda part: part.state not in FINAL, default=None)
+
+
+def with_groups(entries: list[Entry]) -> list[Entry]:
+    """Add the other tasks of each chain or batch that ends with one of these; see `flows/groups.py`."""
+
+    def in_same_group(entry: Entry) -> list[Entry]:
+        name = rare_options.group(entry.claim.metadata)
+        return [upstream for upstream in entry.after if rare_options.group(upstream.claim.metadata) == name]
+
+    return list(dict.fromkeys(entries + _find_reachable([*filter(_ends_group, entries)], in_same_group)))
+
+
+def find_dead_upstream(end: Entry) -> Entry | None:
+    """Return a dead task that keeps the end of a chain or a batch from starting."""
+    waiting = _find_reachable([end] * _ends_group(end), lambda node: node.after if node.state is State.HELD else [])
+    held = (node for node in waiting if node.state is State.HELD and node.awaits == "succeeded")
+    return next((upstream for node in held for upstream in upstreams(node) if upstream.state is State.DEAD), None)
+
+
+def _ends_group(entry: Entry) -> bool:
+    return bool(rare_options.read(entry.claim.metadata, rare_options.GROUP_ENDS))
 
 
 def have_ended(entries: list[Entry]) -> bool:

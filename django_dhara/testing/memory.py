@@ -313,6 +313,8 @@ def mark_running(entry: Entry, worker: UUID) -> Claim:
         started_at=claim.started_at if entry.claim.lease else now,
         attempted_at=now,
         history=json.dumps(entry.history) if entry.history else None,
+        expires_in=(entry.expires_at - now).total_seconds() if entry.expires_at else None,
+        has_steps=bool(entry.steps),
     )
     return entry.claim
 

@@ -20,6 +20,12 @@ class SimulatedRun(Run):
     #: A callback that raises CancelledError in the running `async def` function. It is set only while such a function
     #: runs, and can be called from any thread.
     cancel_coroutine: Callable[[], object] | None = None
+    #: How much time `run_all()` has skipped so far.
+    skipped_seconds: float = 0.0
+
+    @property
+    def age(self) -> float:
+        return super(SimulatedRun, self).age + self.skipped_seconds  # bare super() fails in a dataclass with slots
 
 
 #: The runs in progress. There can be several, because runs can be nested with `InlineBackend`. A context variable would
@@ -54,7 +60,7 @@ def simulate_cancel(context: Context | None = None, /) -> None:
     """Act as if the running task had just been canceled. Call this while a task runs, for example from a mock.
 
     `context.canceled` becomes true, and an `async def` function gets a CancelledError. The task is COMPLETED if the
-    function returns, and CANCELED if the run ends in any other way.
+    function returns without having seen that flag, and otherwise CANCELED.
 
     Args:
         context: a context from `make_context()`, whose function gets no CancelledError. By default, the task that is

@@ -15,6 +15,12 @@ class Site:
         self.is_new, self.runner, self.fixture = version != VERSIONS[0], runner, fixture
         self._env = {"DHARA_TEST_DEFAULTS": version, "DHARA_LEASE_SECONDS": 30}
 
+    def configure(self, **options):
+        """Set options of the backend, here and in workers. An in-memory backend forgets its tasks."""
+        settings = self.fixture("settings")
+        settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": options}}
+        self._env |= {f"DHARA_{name}": value for name, value in options.items()}
+
     def start(self, *flags, **env):
         """Start a real worker."""
         return self.fixture("crew").start(*flags, **self._env | env)
@@ -31,7 +37,7 @@ class Site:
 
 def cases():
     for row in ROWS:
-        name = row.name.replace(" ", "_")
+        name = row.name.lower().replace(" ", "_")
         try:
             module = import_module(f"tests.defaults.rows.{name}")
         except ModuleNotFoundError:  # WIP
@@ -47,5 +53,5 @@ def cases():
 def test_row(row, runner, version, settings, request, commits):
     settings.DHARA = {"DEFAULTS": version}
     if runner == "memory":
-        request.getfixturevalue("dhara_manual")
+        settings.TASKS = {"default": settings.TASKS["default"] | {"BACKEND": "django_dhara.testing.ManualBackend"}}
     row.check(Site(version, runner, request.getfixturevalue))

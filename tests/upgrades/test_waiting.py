@@ -53,8 +53,14 @@ def effects(database):
     return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
 
 
-@with_either_release
-def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, both, crews, database, tmp_path, release):
+@pytest.mark.parametrize(
+    ("release", "defaults"),
+    [(versions.THIRD, "1.0"), (versions.previous(), "1.0"), (versions.previous(), "1.1")],
+    ids=["format 3", "previous", "new defaults"],
+)
+def test_tasks_that_the_previous_version_left_waiting_finish_correctly(
+    shell, both, crews, database, tmp_path, release, defaults
+):
     shell("previous", ENQUEUE.format(go=str(tmp_path / "go")))
     old = crews["previous"].start("--queues", "default")
     open_waits = "SELECT count(*) FROM dhara_step WHERE state = 'OPEN' AND name IN ('pause', 'paid')"
@@ -69,7 +75,7 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(shell, bo
     shell("previous", SEND)
     database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
     database.rows("UPDATE dhara_task SET run_at = now() WHERE function = %s", upgraded.sleeps.module_path)
-    new = crews["present"].start()
+    new = crews["present"].start(DHARA_TEST_DEFAULTS=defaults)
     until(lambda: database.states() <= {"COMPLETED", "DEAD"}, 30)
     assert new.stop() == 0
     assert results(database) == {

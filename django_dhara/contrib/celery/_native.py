@@ -63,6 +63,7 @@ def _build_worker_function(task: Task) -> Callable[..., Any]:
     function.__name__ = function.__qualname__ = task.__name__
     vars(function)["__signature__"] = _arguments.worker_signature(task)
     vars(function)["dhara_expected_errors"] = _options.expected_errors(task)
+    vars(function)["dhara_has_own_expiry"] = True  # as in Celery, a retry that has expired is revoked
     if hasattr(task, "__wrapped__"):  # annotations are evaluated in the module of the wrapped function
         vars(function)["__wrapped__"] = task.__wrapped__
     return function

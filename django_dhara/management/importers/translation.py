@@ -11,7 +11,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.errors import UnknownFunction
 from django_dhara.schedules.options import Recurrence
-from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks import Call, Task, options, registry
 from django_dhara.tasks.shards import any_backend_of, expand
 
 
@@ -80,4 +80,4 @@ def find_task(name: str) -> Task:
 
 def get_max_attempts(task: Task) -> int:
     """Return the number of failed runs after which the task is DEAD."""
-    return task.max_attempts or int(any_backend_of(task).settings.max_attempts)
+    return options.get_max_attempts(task, any_backend_of(task).settings)

@@ -1,0 +1,107 @@
+"""Lets the result of `chain()` or `batch()` stand for all tasks that the call has created; see `WHOLE_FLOWS`.
+
+Those tasks form a *group*. Each stores the group's name, and the last ones, its *ends*, also store how many ends there
+are. So an id is as good as a result, copies stay in the group, and an existing task that a call has met is not in it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+from secrets import token_urlsafe
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, DEAD, OPEN
+from django_dhara.database.sql import Execute, array, chunks
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.rare_options import GROUP, GROUP_ENDS
+from django_dhara.tasks import Call
+from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.definition import copy_task
+
+_GROUP, _ENDS = (f"metadata -> '{OPTIONS_KEY}' -> '{name}'" for name in (GROUP, GROUP_ENDS))
+
+
+class Group(NamedTuple):
+    """Some ends of a group, and its other tasks that are not known to have succeeded, the newest first."""
+
+    ends: list[UUID]
+    members: list[UUID]
+
+
+def form_group(stages: list[list[Call]]) -> list[list[Call]]:
+    """Return the stages with their calls marked as one group, if the backend asks for that."""
+    *earlier, last = [stage for stage in stages if stage]
+    options = getattr(backend_of(last[0].task), "settings", None)
+    if not (earlier and options and options.whole_flows):
+        return stages
+    mark = {GROUP: token_urlsafe(6)}
+    return [_marked(stage, {**mark, GROUP_ENDS: len(last)} if stage is last else mark) for stage in stages]
+
+
+def _marked(calls: list[Call], mark: dict[str, Any]) -> list[Call]:
+    tasks = {id(call.task): call.task for call in calls}
+    copies = {key: copy_task(task, _group=mark) for key, task in tasks.items()}
+    return [replace(call, task=copies[id(call.task)]) for call in calls]
+
+
+_MARKS = f"""/* dhara:group_ends */
+SELECT id, ({_GROUP})::text, ({_ENDS})::text FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {_ENDS} IS NOT NULL
+"""
+#: Follows the links from the ends upstream, through sets and through the tasks of the same group.
+_MEMBERS = f"""/* dhara:group_members */
+WITH RECURSIVE node(id, name, is_wanted) AS (
+    SELECT id, {_GROUP}, false FROM dhara_task WHERE id = ANY (%(id)s::uuid[])
+    UNION
+    SELECT link.upstream_id, node.name, NOT link.is_set AND link.status <> {COMPLETED} FROM node CROSS JOIN LATERAL (
+        SELECT upstream_id, is_set, status FROM dhara_link WHERE {ANY_STATUS} AND owner_id = node.id OFFSET 0) AS link
+    WHERE link.is_set OR (SELECT {_GROUP} = node.name FROM dhara_task WHERE id = link.upstream_id)
+)
+SELECT id, name::text FROM node WHERE is_wanted ORDER BY id DESC
+"""
+
+
+def find_groups(execute: Execute, ids: Iterable[UUID | str], *, only_whole: bool = False) -> list[Group]:
+    """Return the groups that have an end among these tasks.
+
+    Args:
+        only_whole: leave out a group if some of its ends are not given, since those still need its other tasks.
+    """
+    given = list(ids)
+    marks = [row for chunk in chunks(given) for row in execute(_MARKS, {"id": array(chunk)})]
+    counts = Counter(name for _, name, _ in marks)
+    unmarked = len(given) - len(marks)  # an end may have turned out to be a duplicate
+    groups: dict[str, Group] = {}
+    for id_, name, ends in marks:
+        if not only_whole or (ends.isdecimal() and counts[name] + unmarked >= int(ends)):
+            groups.setdefault(name, Group([], [])).ends.append(id_)
+    if groups:
+        for id_, name in execute(_MEMBERS, {"id": array([end for group in groups.values() for end in group.ends])}):
+            groups[name].members.append(id_)
+    return list(groups.values())
+
+
+#: Finds a dead task that keeps the end of a group from starting. `held` follows the waiting tasks upstream. All tasks
+#: of one stage wait for the same stage before it, so a few of them are enough. `dead` then descends into sets and
+#: subtasks.
+DEAD_UPSTREAM = f"""/* dhara:wait_upstreams */
+WITH RECURSIVE held(id, is_set) AS (
+    SELECT id, false FROM dhara_task WHERE id = %(id)s::uuid AND {_ENDS} IS NOT NULL
+    UNION
+    SELECT link.* FROM held CROSS JOIN LATERAL (
+        SELECT upstream_id, is_set FROM dhara_link WHERE status = {OPEN} AND owner_id = held.id
+        ORDER BY upstream_id DESC LIMIT 20) AS link
+    WHERE held.is_set OR (SELECT state = 'HELD' AND awaits IS NOT NULL FROM dhara_task WHERE id = held.id)
+),
+dead(id, kind) AS (
+    SELECT id, 'AFTER' FROM held
+    WHERE (SELECT state = 'HELD' AND awaits = 'succeeded' FROM dhara_task WHERE id = held.id)
+    UNION
+    SELECT link.*, 'PART' FROM dead CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link WHERE status = {DEAD} AND owner_id = dead.id AND kind = dead.kind
+        ORDER BY upstream_id LIMIT 20) AS link
+)
+SELECT id::text, 'DEAD' FROM dead WHERE (SELECT state = 'DEAD' FROM dhara_task WHERE id = dead.id) LIMIT 1
+"""

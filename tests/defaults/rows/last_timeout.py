@@ -1,0 +1,26 @@
+from pathlib import Path
+
+from django_dhara import task
+from tests.app.models import Effect
+from tests.support.polling import until
+
+NOT_WITH = dict.fromkeys(["database", "memory"], "run_all() notices a timeout only when the function has ended")
+
+
+@task(max_attempts=1, timeout=0.2)
+def writes_late(folder):
+    until(Path(folder, "go").exists, 60)
+    try:
+        Effect.objects.create(task="late")
+    finally:
+        Path(folder, "ended").touch()
+
+
+def check(site):
+    folder = site.fixture("tmp_path")
+    result = writes_late.enqueue(str(folder))
+    site.start()
+    until(lambda: result.refresh() or result.state == "DEAD")
+    (folder / "go").touch()
+    until((folder / "ended").exists)
+    assert Effect.objects.count() == (0 if site.is_new else 1)

@@ -1,0 +1,113 @@
+"""With the new defaults, the result of `chain()` or `batch()` stands for all tasks that the call has created."""
+
+import pytest
+from django.db import transaction
+
+from django_dhara import Discard, batch, cancel, chain, task
+from django_dhara.errors import TaskFailed, WaitTimeout
+from django_dhara.models import Task
+from django_dhara.testing import run_all
+from tests.support.flows import claim, do, end, states
+
+pytestmark = pytest.mark.usefixtures("new_defaults", "commits")
+
+
+@task
+def works(*args):
+    return "done"
+
+
+@task
+def dies():
+    raise Discard("no funds")
+
+
+@task(takes_context=True)
+def adds_a_dying_part(context):
+    context.add(dies.bind())
+
+
+def run():
+    return run_all()
+
+
+def all_states():
+    return list(Task.objects.order_by("id").values_list("state", flat=True))
+
+
+@pytest.fixture(params=["database", "memory"])
+def either_backend(request):
+    if request.param == "memory":
+        request.getfixturevalue("dhara_manual")
+
+
+CANCELS = {
+    "id": lambda result: cancel(result.id),
+    "list": lambda result: cancel([result])[0],
+    "key": lambda result: cancel(works, key="last"),
+    "transaction": transaction.atomic(cancel),
+}
+
+
+@pytest.mark.parametrize("how", CANCELS)
+def test_cancel_covers_the_new_tasks_and_no_others(how):
+    outside, keyed = works.enqueue(), works.using(idempotency_key="old")
+    keyed.enqueue()
+    first = [works.using(after=outside).bind(), keyed.bind()]
+    last = works.using(idempotency_key="last", when="ended").bind()
+    assert CANCELS[how](chain(first, [works.using(when="ended").bind()] * 12, last)) == "canceled"
+    assert all_states() == ["PENDING"] * 2 + ["CANCELED"] * 14
+
+
+def test_cancel_answers_for_the_whole_batch():
+    closing = batch([works.bind()] * 2, then=works.bind())
+    running = claim(1)
+    assert cancel(closing) == "requested"
+    end(running)
+    assert (cancel(closing), all_states()) == ("finished", ["COMPLETED", "CANCELED", "CANCELED"])
+
+
+def test_cancel_covers_the_copy_of_a_member():
+    closing = batch([dies.bind()], then=works.bind())
+    do("copy", *run())
+    assert (cancel(closing), all_states()) == ("canceled", ["DEAD", "CANCELED", "CANCELED"])
+
+
+def test_one_of_several_last_tasks_can_be_canceled_alone():
+    results = chain(works.bind(), [works.bind()] * 2)
+    assert (cancel(results[0]), all_states()) == ("canceled", ["PENDING", "CANCELED", "HELD"])
+    assert (cancel(results), all_states()) == (["canceled"] * 2, ["CANCELED"] * 3)
+
+
+def test_a_chain_does_not_cover_the_chain_that_it_waits_for():
+    earlier = chain(works.bind(), works.bind())
+    cancel(chain(works.using(after=earlier).bind(), works.bind()))
+    assert all_states() == ["PENDING", "HELD", "CANCELED", "CANCELED"]
+
+
+@pytest.mark.parametrize("culprit", [dies, adds_a_dying_part])
+def test_a_death_in_an_early_stage_starts_the_handlers_and_ends_the_wait(either_backend, culprit):
+    result = chain([culprit.bind(), *[works.bind()] * 11], [works.bind()] * 25, works.bind(), works.bind())
+    handlers = [works.using(after=result.id, when="dead").enqueue(), works.using(when="dead").enqueue(result)]
+    with pytest.raises(WaitTimeout):
+        result.wait(0)
+    run()
+    handlers.append(works.using(after=result, when="dead").enqueue())
+    run()
+    assert states(result, *handlers) == ["HELD", *["COMPLETED"] * 3]
+    with pytest.raises(TaskFailed, match=r"cannot start, because task .*dies is DEAD: .*no funds"):
+        result.wait(30)
+
+
+def test_the_handler_of_a_chain_that_succeeds_is_not_needed(either_backend):
+    result = chain(works.bind(), works.bind())
+    handler = works.using(after=result, when="dead").enqueue()
+    run()
+    assert (result.wait(30), states(handler)) == ("done", ["CANCELED"])
+
+
+def test_wait_goes_on_if_the_closing_task_tolerates_a_death(either_backend):
+    closing = batch([dies.bind(), works.using(run_after=60).bind()], then=works.bind(), when="ended")
+    run()
+    with pytest.raises(WaitTimeout):
+        closing.wait(0)
