@@ -5,6 +5,7 @@ import os
 import django
 
 from benchmarks.peers.shared import harness
+from django_dhara import __version__
 
 SECRET_KEY = "benchmark"
 USE_TZ = True
@@ -16,6 +17,8 @@ DATABASES = {"default": harness.django_database(int(os.environ.get("BENCH_CONN_M
 ROOT_URLCONF = "benchmarks.ours.urls"
 ALLOWED_HOSTS = ["127.0.0.1"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
+if not __version__.startswith(("0.", "1.0")):  # earlier commits would refuse it
+    DHARA = {"DEFAULTS": "1.1"}
 # Not in OPTIONS, where earlier commits would refuse it.
 os.environ.setdefault("DHARA_PREPARED_ENQUEUES", "1")
 LOGGING = {

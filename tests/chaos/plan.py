@@ -18,6 +18,7 @@ class Plan:
         calm: the number of seconds before the first poison tasks.
         smtp_port: the port of the run's mail server, in the mixed profile.
         has_two_shards: whether the mixed profile has a second database.
+        defaults: the value of `DHARA["DEFAULTS"]` in the mixed profile.
     """
 
     profile: str
@@ -28,6 +29,7 @@ class Plan:
     calm: float = 0.0
     smtp_port: int = 0
     has_two_shards: bool = False
+    defaults: str = "1.0"
 
     @classmethod
     def here(cls):

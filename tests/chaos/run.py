@@ -56,7 +56,7 @@ class Result:
         }
 
 
-def run(profile, *, seed, minutes, plant="", keep=None):
+def run(profile, *, seed, minutes, plant="", keep=None, defaults="1.0"):
     """Run a profile and check it.
 
     Raises:
@@ -66,6 +66,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         minutes: the duration of the load with faults, not counting healing and draining.
         plant: the name of a bug in `app/plants.py`.
         keep: a folder for the history and the logs. By default, they are kept only if the run does not pass.
+        defaults: the set of defaults for the mixed profile.
     """
     missing = [name for name in profile.requires if program(name) is None]
     if profile.disk and os.geteuid() != 0:
@@ -79,7 +80,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{profile.name}-{seed}-", dir=base))
     calm = minutes * 60 * CALM if profile.is_poisoned else 0.0
     kind = ClusterStage if profile.drill else MixedStage if profile.is_mixed else Stage
-    stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm), profile, minutes)
+    stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm, defaults=defaults), profile, minutes)
     with stage.built():
         stage.play(minutes * 60)
         on = _described(stage.server.value("SHOW server_version"))

@@ -5,6 +5,7 @@ import os
 from example_project.settings import *  # noqa: F403
 from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
 
+DHARA = {}  # only the mixed profile's checker knows both sets of defaults
 DEBUG = False
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.chaos.app"]
 DATABASES["default"].setdefault("OPTIONS", {})["application_name"] = f"chaos {os.environ.get('CHAOS_ROLE', 'tool')}"

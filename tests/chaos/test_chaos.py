@@ -41,10 +41,12 @@ def test_nothing_is_lost_and_nothing_happens_twice(profile):
     check(run(PROFILES[profile], seed=SEED, minutes=0.5))
 
 
-@pytest.mark.parametrize("minutes", [0.2, pytest.param(LONG_MINUTES, marks=pytest.mark.slow)])
-def test_all_features_work_together(minutes):
+@pytest.mark.parametrize(
+    ("minutes", "defaults"), [(0.2, "1.0"), (0.2, "1.1"), pytest.param(LONG_MINUTES, "1.1", marks=pytest.mark.slow)]
+)
+def test_all_features_work_together(minutes, defaults):
     """Only the longer run has a second shard, and workers on standby."""
-    check(run(PROFILES["M"], seed=SEED, minutes=minutes))
+    check(run(PROFILES["M"], seed=SEED, minutes=minutes, defaults=defaults))
 
 
 def check_is_found(bug, minutes):

@@ -20,6 +20,7 @@ from tests.chaos.mixed.capabilities import (
     checkpoints,
     commands,
     cutoffs,
+    defaults,
     durable,
     events,
     expiry,
@@ -230,6 +231,24 @@ def an_operator_meets_a_deadlock(s, wrong):
 @breaks(basics.no_errors_in_the_server)
 def a_worker_meets_a_deadlock(s, wrong):
     s.e.errors.append({"state_code": "40P01" if wrong else "57014", "application_name": "dhara worker", "message": ""})
+
+
+NEW_RULES = {"metadata": {"dhara.options": {"rules": 1}}}
+
+
+@breaks(defaults.tasks_of_every_origin_keep_the_same_rules)
+def a_task_loses_its_rules(s, wrong):
+    s.add("a", columns=NEW_RULES).change("a", **{"metadata": None} if wrong else {})
+
+
+@breaks(defaults.a_run_that_has_seen_its_cancellation_does_not_complete)
+def half_of_the_work_counts_as_done(s, wrong):
+    s.add("a", columns=NEW_RULES if wrong else ()).start("a").event("saw cancel", id="a", lease=1).end("a")
+
+
+@breaks(defaults.one_attempt_means_one_start)
+def a_deploy_repeats_a_single_attempt(s, wrong):
+    s.add("a", defaults.starts_once, columns=NEW_RULES if wrong else ()).start("a").change("a", "PENDING").run("a")
 
 
 @breaks(expiry.expiry_is_stored)

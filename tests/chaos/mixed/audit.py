@@ -101,6 +101,7 @@ class Version(Stamp):
     state: str = "PENDING"
     lease: int = 0
     failures: int = 0
+    max_attempts: int = field(default=5, repr=False)
     error_class: str | None = None
     awaits: str | None = None
     reason: str | None = None

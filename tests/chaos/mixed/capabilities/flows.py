@@ -7,6 +7,8 @@ from itertools import chain as chained
 
 from django_dhara import batch, chain, enqueue_many
 from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.rare_options import GROUP, GROUP_ENDS
 from django_dhara.states import DISCARDED, NOT_NEEDED
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.catalog import action, cause, occurrence, rule
@@ -108,9 +110,22 @@ def _parts(e):
     return e.parts
 
 
+def with_group(e, life):
+    """Return a task and, if it stands for a whole chain or batch, the other tasks of that call."""
+
+    def options(each):
+        return (each[0].metadata or {}).get(OPTIONS_KEY, {})
+
+    if "groups" not in vars(e):
+        e.groups = grouped(e.lives.values(), lambda each: options(each).get(GROUP))
+    return e.groups[options(life)[GROUP]] if GROUP_ENDS in options(life) else [life]
+
+
 def _awaited(e, decision):
     """Yield the upstreams of a waiting task and all their parts, each with the version that `decision` could see."""
     found = [e.named[uid] for uid in decision.kwargs["after"]]
+    if decision.kwargs["when"] == "dead":
+        found = [member for life in found for member in with_group(e, life)]
     for life in found:
         seen = life.seen_by(decision)
         yield life, seen
@@ -127,6 +142,8 @@ def _is_optional(e, life, decision):
     """
     if life.kwargs["uid"] in decision.kwargs["after"]:
         return False
+    if "part_of" not in life.kwargs:  # a member of a batch; a handler cannot wait for one that was pruned before
+        return life[-1].is_deleted
     step = e.named[life.kwargs["part_of"]]
     is_done = any(end.reason == NOT_NEEDED and decision.saw(end) for end in life.ends)
     is_late = any(end.state == "COMPLETED" and not end.saw(life[0]) for end in step.ends)

@@ -9,6 +9,7 @@ from django_dhara import Flow, cancel, revive
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.operate.tasks import change
 from tests.chaos.checker.evidence import FINAL
+from tests.chaos.mixed.capabilities.flows import with_group
 from tests.chaos.mixed.catalog import RETENTION, action, cause, occurrence, rule
 from tests.chaos.mixed.records import note
 
@@ -85,7 +86,8 @@ def canceled_by_an_operator(e, version):
 def cancel_does_what_it_answers(e):
     for each in e.noted("cancel"):
         life = e.lives[each["id"]]
-        asked = [version.state for version in life if version.n < each.n and version.cancel_requested_at]
+        versions = (version for member in with_group(e, life) for version in member)
+        asked = [version.state for version in versions if version.n < each.n and version.cancel_requested_at]
         wanted = {"canceled": "CANCELED", "requested": "RUNNING"}.get(each["answer"])
         if not (wanted in asked if wanted else any(end.n < each.n for end in life.ends)):
             yield f"task {life.id}: the answer {each['answer']!r} was wrong", each, life
