@@ -207,13 +207,17 @@ class Snooze(_DelayError):
     """Raise this in a task that is not ready yet. It runs again after `delay` seconds, without using an attempt."""
 
 
+#: The default of `Retry`'s delay, which is recognized by its identity.
+_BACKOFF: Any = object()
+
+
 class Retry(_DelayError):
     """Raise this in a task to fail the run and retry after `after` seconds. Without `after`, the backoff applies."""
 
     has_delay = True
 
-    def __init__(self, after: float | timedelta | None = None, message: str = "") -> None:
-        if after is None:
+    def __init__(self, after: float | timedelta = _BACKOFF, message: str = "") -> None:
+        if after is _BACKOFF:
             self.has_delay, after, message = False, 0, message or "the function asked for a retry"
         super().__init__(after, message)
 
@@ -246,7 +250,7 @@ class TaskTimeout(Recorded, TimeoutError):
 
 
 class TaskInterrupted(Recorded):
-    """The task was interrupted by worker shutdowns more often than it may be."""
+    """Worker shutdowns have interrupted the task `MAX_INTERRUPTED` times, or once if it may not start again."""
 
 
 class TaskCanceled(Recorded):

@@ -242,7 +242,8 @@ def check_defaults(**kwargs: Any) -> list[CheckMessage]:
     dhara_setting = getattr(settings, "DHARA", {})
     if not isinstance(dhara_setting, Mapping) or "DEFAULTS" in dhara_setting:
         return []
-    given = [backend.options for backend in _dhara_backends() if isinstance(backend.options, Mapping)]
+    all_options = [backend.params.get("OPTIONS", {}) for backend in _dhara_backends()]
+    given = [options for options in all_options if isinstance(options, Mapping)]
     names = [name for name in map(str.upper, defaults.NEW_VALUES) if not conf.get_env(f"DHARA_{name}")]
     unset = {name.lower() for name in names if any(name not in options for options in given)}
     missing = ", ".join(row.name for row in defaults.ROWS if not unset.isdisjoint(row.options))

@@ -48,7 +48,8 @@ def _marked(calls: list[Call], mark: dict[str, Any]) -> list[Call]:
 
 
 _MARKS = f"""/* dhara:group_ends */
-SELECT id, ({_GROUP})::text, ({_ENDS})::text FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {_ENDS} IS NOT NULL
+SELECT id, ({_GROUP})::text, ({_ENDS})::text, idempotency_key IS NOT NULL FROM dhara_task
+WHERE id = ANY (%(id)s::uuid[]) AND ({_ENDS} IS NOT NULL OR idempotency_key IS NOT NULL)
 """
 #: Follows the links from the ends upstream, through sets and through the tasks of the same group.
 _MEMBERS = f"""/* dhara:group_members */
@@ -63,24 +64,30 @@ SELECT id, name::text FROM node WHERE is_wanted ORDER BY id DESC
 """
 
 
-def find_groups(execute: Execute, ids: Iterable[UUID | str], *, only_whole: bool = False) -> list[Group]:
-    """Return the groups that have an end among these tasks.
+def find_ends(execute: Execute, ids: Iterable[UUID | str], *, only_whole: bool = False) -> dict[str, list[UUID]]:
+    """Return those of the tasks that end a group, by the group's name.
 
     Args:
         only_whole: leave out a group if some of its ends are not given, since those still need its other tasks.
     """
-    given = list(ids)
-    marks = [row for chunk in chunks(given) for row in execute(_MARKS, {"id": array(chunk)})]
-    counts = Counter(name for _, name, _ in marks)
-    unmarked = len(given) - len(marks)  # an end may have turned out to be a duplicate
-    groups: dict[str, Group] = {}
-    for id_, name, ends in marks:
-        if not only_whole or (ends.isdecimal() and counts[name] + unmarked >= int(ends)):
-            groups.setdefault(name, Group([], [])).ends.append(id_)
+    rows = [row for chunk in chunks(list(set(ids))) for row in execute(_MARKS, {"id": array(chunk)})]
+    # An end with an idempotency key may have turned out to be a duplicate, so any task with a key can stand for one.
+    keyed = sum(has_key for *_, has_key in rows)
+    keyless = Counter(name for _, name, _, has_key in rows if not has_key)
+    ends: dict[str, list[UUID]] = {}
+    for id_, name, count, _ in rows:
+        if (count or "").isdecimal() and (not only_whole or keyless[name] + keyed >= int(count)):
+            ends.setdefault(name, []).append(id_)
+    return ends
+
+
+def read_groups(execute: Execute, ends: dict[str, list[UUID]]) -> dict[str, Group]:
+    """Add the other tasks of each group to the result of `find_ends()`."""
+    groups = {name: Group(ids, []) for name, ids in ends.items()}
     if groups:
-        for id_, name in execute(_MEMBERS, {"id": array([end for group in groups.values() for end in group.ends])}):
+        for id_, name in execute(_MEMBERS, {"id": array([end for ids in ends.values() for end in ids])}):
             groups[name].members.append(id_)
-    return list(groups.values())
+    return groups
 
 
 #: Finds a dead task that keeps the end of a group from starting. `held` follows the waiting tasks upstream. All tasks

@@ -16,10 +16,10 @@ from django_dhara.database.sql import chunks
 from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.flows import links
 from django_dhara.flows.follow_up import follow_up
-from django_dhara.flows.groups import find_groups
+from django_dhara.flows.groups import find_ends, read_groups
 from django_dhara.flows.links import NewLink
 from django_dhara.pruning.pins import pin
-from django_dhara.tasks.after import After, TaskSet, after_from_ids
+from django_dhara.tasks.after import After, TaskSet, after_from_ids, to_after
 
 if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
@@ -45,12 +45,15 @@ class Waiter(NamedTuple):
 
 def cover_groups(database: str, rows: Sequence[Row]) -> None:
     """Make each failure handler of a chain or a batch wait for all tasks of that group, and not only for its end."""
+    execute = sql.on(database)
+    members: dict[str, After] = {}  # all handlers of a group share one set
 
     @cache
     def widen(after: After, inputs: tuple[str, ...]) -> After:
-        groups = find_groups(sql.on(database), [*after.ids(), *inputs])
-        others = after_from_ids(str(member) for group in groups for member in group.members)
-        return After(after.tasks + others.tasks, after.sets + others.sets)
+        ends = find_ends(execute, [*after.ids(), *inputs])
+        groups = read_groups(execute, {name: ids for name, ids in ends.items() if name not in members})
+        members.update({name: after_from_ids(map(str, group.members)) for name, group in groups.items()})
+        return to_after([after, *(members[name] for name in ends)])
 
     for row in rows:
         if row.awaits == "dead":

@@ -65,17 +65,25 @@ def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime 
     execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)
 
 
-#: Selects the given tasks, once released, that have an upstream which was revived at or after `since`.
+#: Holds the given tasks, once released, that have an upstream which has been due again since `since`. Many tasks may
+#: wait for one large set, so each upstream is searched only once.
 _WAIT_FOR_EARLIER = f"""/* dhara:wait_for_earlier */
-UPDATE dhara_task AS task SET state = 'HELD', awaits = CASE WHEN {IS_HANDLER} THEN 'dead' ELSE 'ended' END
-WHERE id = ANY (%(id)s::uuid[]) AND coalesce(state IN ('PENDING', 'HELD') AND awaits IS NULL, false) AND EXISTS (
-    WITH RECURSIVE node(id, kind) AS (
-        SELECT task.id, 'AFTER'
+WITH upstream AS MATERIALIZED (
+    SELECT link.upstream_id AS id, array_agg(task.id) AS waiters FROM dhara_task AS task CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE {NOT_COMPLETED} AND owner_id = task.id AND kind = 'AFTER' OFFSET 0) AS link
+    WHERE task.id = ANY (%(id)s::uuid[]) AND coalesce(awaits IS NULL, false) GROUP BY 1
+)
+UPDATE dhara_task SET state = 'HELD', awaits = CASE WHEN {IS_HANDLER} THEN 'dead' ELSE 'ended' END
+WHERE id = ANY (ARRAY(SELECT unnest(waiters) FROM upstream WHERE EXISTS (
+    WITH RECURSIVE node(id) AS (
+        SELECT upstream.id
         UNION
-        SELECT link.*, 'PART' FROM node CROSS JOIN LATERAL (
+        SELECT link.* FROM node CROSS JOIN LATERAL (
             SELECT upstream_id FROM dhara_link
-            WHERE {NOT_COMPLETED} AND owner_id = node.id AND kind = node.kind OFFSET 0) AS link)
-    SELECT FROM node WHERE kind = 'PART' AND (SELECT run_at >= %(since)s FROM dhara_task WHERE id = node.id))
+            WHERE {NOT_COMPLETED} AND owner_id = node.id AND kind = 'PART' OFFSET 0) AS link)
+    SELECT FROM node
+    WHERE (SELECT least(run_at, finished_at) > %(since)s FROM dhara_task WHERE id = node.id))))
 RETURNING id
 """
 

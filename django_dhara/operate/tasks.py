@@ -22,7 +22,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
-from django_dhara.flows.groups import Group, find_groups
+from django_dhara.flows.groups import Group, find_ends, read_groups
 from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
 from django_dhara.tasks import shards
 from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
@@ -116,7 +116,8 @@ def _cancel_all(tasks: list[Any], alias: str) -> list[CancelAnswer]:
 
 def _find_groups(ids: list[UUID], backend: str) -> list[Group]:
     options = get_dhara_backend(backend).settings
-    return find_groups(sql.on(options.database), ids, only_whole=True) if options.whole_flows else []
+    execute = sql.on(options.database)
+    return [*read_groups(execute, find_ends(execute, ids, only_whole=True)).values()] if options.whole_flows else []
 
 
 def _cancel_with_groups(ids: list[UUID], groups: list[Group], backend: str) -> dict[UUID, CancelAnswer]:

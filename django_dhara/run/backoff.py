@@ -32,12 +32,12 @@ def decide_retry(
     The task's own backoff policy takes precedence over the backend's, unless `use_policy` is false. `described` is
     the storable form of `error`.
     """
-    policy = deadlines.choose_policy(run, error) if use_policy else None
+    policy = deadlines.choose_policy(run, error)
     if isinstance(error, Retry) and ((asked := get_requested_delay(error)) or _has_delay(run, error)):
         delay: float | None = asked
         is_default = False
     else:
-        delay, is_default = _ask_policy(run, policy, error, described), policy is None
+        delay, is_default = _ask_policy(run, policy if use_policy else None, error, described), policy is None
     if delay is None and isinstance(error, Retry):  # the function's request overrides a policy that gives up
         delay, is_default = _ask_policy(run, None, error, described), True
     if delay is None or run.claim.failures + 1 >= run.claim.max_attempts or not deadlines.has_deadline(run):

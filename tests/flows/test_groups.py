@@ -75,8 +75,16 @@ def test_cancel_covers_the_copy_of_a_member():
 
 def test_one_of_several_last_tasks_can_be_canceled_alone():
     results = chain(works.bind(), [works.bind()] * 2)
-    assert (cancel(results[0]), all_states()) == ("canceled", ["PENDING", "CANCELED", "HELD"])
-    assert (cancel(results), all_states()) == (["canceled"] * 2, ["CANCELED"] * 3)
+    cancel([results[0], results[0], works.enqueue()])
+    assert all_states() == ["PENDING", "CANCELED", "HELD", "CANCELED"]
+    assert (cancel(results), all_states()) == (["canceled"] * 2, ["CANCELED"] * 4)
+
+
+def test_a_chain_is_canceled_although_one_of_its_last_calls_was_a_duplicate():
+    keyed = works.using(idempotency_key="old")
+    keyed.enqueue()
+    cancel(chain(works.bind(), [works.bind(), keyed.bind()]))
+    assert all_states() == ["CANCELED"] * 3
 
 
 def test_a_chain_does_not_cover_the_chain_that_it_waits_for():

@@ -35,7 +35,7 @@ def fails_hourly():
 
 @task(backoff=by_exception({KeyError: 1}, default=NEVER))
 def asks(after):
-    raise Retry(after)
+    raise Retry if after is None else Retry(after)
 
 
 @task(takes_context=True, backoff=2 * HOUR)
