@@ -25,16 +25,23 @@ from typing import Any
 
 from django_dhara._moved import classes
 from django_dhara._moved.names import RENAMED
-from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED
+from django_dhara._moved.tables import (
+    ARRIVED,
+    MOVED_FROM_36ADD36,
+    MOVED_FROM_85BFF0D5,
+    MOVED_FROM_DC27481,
+    MOVED_FROM_E9335811,
+    REPLACED,
+)
 
 __all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "install", "released_name"]
 
-MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5
+MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5 | MOVED_FROM_E9335811
 _PREFIX = "django_dhara."
 #: The oldest path of each module: a later entry replaces an earlier one.
 _OLDEST = {
     new: old
-    for paths in (MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
+    for paths in (MOVED_FROM_E9335811, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
     for old, new in paths.items()
 }
 #: The old path of each package that has lost modules or has moved, by its current path.

@@ -125,6 +125,10 @@ MOVED_FROM_85BFF0D5 = {
     "worker.unknown_functions": "worker.claim.prefetch",
     "worker.waker": "worker.control.waker",
 }
+MOVED_FROM_E9335811 = {
+    "steps.running.raised": "steps.inference.raised",
+    "steps.running.unwinding": "steps.inference.unwinding",
+}
 MOVED_FROM_DC27481 = {
     "access.waiting": "access.reasons",
     "admin.migrated": "_moved.old_tables",

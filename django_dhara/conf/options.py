@@ -159,9 +159,10 @@ class Options:
     #: [takes another path](steps.md#when-a-replay-takes-another-path) than its stored steps.
     strict_replays: bool = False
     #: A step that starts while a failed step's exception is being handled must be in `context.cleanup()` or
-    #: `context.fallback()`.
+    #: `context.fallback()`. If this is off, a missing [declaration](steps.md#declarations) is inferred from the source.
     declared_cleanup: bool = False
-    #: `run_all()` raises the error of a task that dies, and replays a durable task after each step.
+    #: `run_all()` [raises the error](testing.md#errors) of a failed task, and replays a durable task after each step.
+    #: This is the default of its arguments `raise_errors` and `replay`.
     strict_tests: bool = False
 
     #: For the result of `chain()` or `batch()`, `cancel()`, `wait()` and `when="dead"` cover all tasks that the call

@@ -84,7 +84,8 @@ def _attributes(error: BaseException, depth: int) -> Iterator[tuple[str, Any]]:
     yield from list(vars(error).items())
     if hasattr(type(error), _FACTORY):
         yield _FACTORY, error.__reduce__()[1]
-    for name in ("__cause__", "__context__") if depth < MAX_DEPTH else ():
+    is_from_none = linked(error, "__cause__") is None and vars(BaseException)["__suppress_context__"].__get__(error)
+    for name in ("__cause__", "__context__") if depth < MAX_DEPTH and not is_from_none else ():
         if (other := linked(error, name)) is not None:
             yield name, other
     for cls in () if isinstance(error, BaseExceptionGroup) else type(error).__mro__:

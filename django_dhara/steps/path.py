@@ -152,9 +152,11 @@ class StoredPath:
     def __init__(self, claim: Claim, records: Collection[Record], options: Options) -> None:
         self._claim, self._options, note = claim, options, read_note(claim.id, claim.payload)
         self._accepted, lease = note.get("accepted", ""), note.get("lease", -1)
+        #: The steps that followed a failure which an operator has had forgotten.
+        self.followed: set[str] = {*note.get("followed", ())}
         # A correction may lead past an open wait. `Failures` checks the marks of exceptions between steps.
         names = {*_with_effect(records), *(record.name for record in records if record.lease > lease)}
-        names = {name for name in names if not name.startswith(BEFORE)} - {*note.get("followed", ())}
+        names = {name for name in names if not name.startswith(BEFORE)} - self.followed
         #: The steps that the run has yet to reach, and the differences that it has found without a correction.
         self._unreached = names - {*note.get("excused", ())}
         self._deviations: list[str] = []

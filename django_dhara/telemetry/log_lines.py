@@ -234,6 +234,12 @@ CHECKPOINTS_LOST = _worker_event(
     "Task %(task_id)s (%(function)s) snoozed, and all checkpoints of this run were rolled back, so it will repeat its "
     "work. Save each checkpoint in a transaction that commits before the snooze, and do not use atomic=True",
 )
+CLEANUP_INFERRED = _worker_event(
+    "run.cleanup_inferred",
+    WARNING,
+    "%(function)s starts a step while it handles an exception, so its source was read to tell cleanup from a "
+    "fallback. Put such steps into context.cleanup() or context.fallback()",
+)
 WAIT_CAUGHT = _worker_event(
     "run.wait_caught",
     WARNING,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from heapq import merge
 from inspect import BoundArguments, Parameter
 from typing import Any
@@ -48,7 +50,7 @@ def assert_enqueued(
 
     Arguments are compared as the function receives them, after a round trip through JSON, so `f.enqueue(1, b=2)` and
     `f.enqueue(a=1, b=2)` are the same call. If the function has a parameter named `times`, `queue` or `backend`, check
-    `enqueued(task)` instead.
+    `enqueued(task)` instead. A queue or a priority that you set with `task.using()` is compared too.
 
     Args:
         times: the exact number of calls; by default at least one.
@@ -62,13 +64,14 @@ def assert_enqueued(
     """
     __tracebackhide__ = True
     results = enqueued(task, backend=backend)
-    matches = [result for result in results if _matches(result, args, kwargs, queue, may_be_partial=times == 0)]
+    options = _expected_options(task, queue)
+    matches = [result for result in results if _matches(result, args, kwargs, options, may_be_partial=times == 0)]
     if times == 0:
-        _check_can_match(task, args, kwargs, results)
+        _check_can_match(task, args, kwargs, results, backend)
     if not matches if times is None else len(matches) != times:
         expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
-            f"{format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {expected}, "
+            f"{_format_expected(task, args, kwargs, options)} should have been enqueued {expected}, "
             f"but was enqueued "
             f"{format_times(len(matches))}. {_format_enqueued(task, backend)}"
         )
@@ -92,30 +95,53 @@ def assert_not_enqueued(
     """
     __tracebackhide__ = True
     results = enqueued(task, backend=backend)
-    matches = [result for result in results if _matches(result, args, kwargs, queue, may_be_partial=True)]
-    _check_can_match(task, args, kwargs, results)
+    options = _expected_options(task, queue)
+    matches = [result for result in results if _matches(result, args, kwargs, options, may_be_partial=True)]
+    _check_can_match(task, args, kwargs, results, backend)
     if matches:
-        subject = f"{format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
+        subject = f"{_format_expected(task, args, kwargs, options)} should not" if task else "nothing should"
         raise AssertionError(
             f"{subject} have been enqueued, but {len(matches)} matched. {_format_enqueued(task, backend)}"
         )
 
 
+def _expected_options(task: DjangoTask | str | None, queue: str | None) -> dict[str, Any]:
+    """Return the queue and the priority that the assertion names, with `using()` or with `queue`."""
+    options = {}
+    if isinstance(task, DjangoTask) and (declared := registry.try_resolve(task.module_path)):  # type: ignore[misc]
+        names = [name for name in ("queue_name", "priority") if getattr(task, name) != getattr(declared, name)]
+        names_own_queue = task is not declared and task == declared
+        options = {name: getattr(task, name) for name in (["queue_name"] if names_own_queue else names)}
+    return options if queue is None else options | {"queue_name": queue}
+
+
 def _check_can_match(
-    task: DjangoTask | str | None, args: tuple[Any, ...], kwargs: dict[str, Any], results: list[TaskResult]
+    task: DjangoTask | str | None,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    results: list[TaskResult],
+    backend: str | None,
 ) -> None:
     """Fail a negative assertion that would pass whatever was enqueued."""
     __tracebackhide__ = True
     path = _function_path(task)
     if (args or kwargs) and any(result.erased for result in results):
         raise AssertionError(f"The arguments of a call of {path} were erased. Check them before the task runs.")
-    if known := path and registry.find(path):
+    if known := path and registry.try_resolve(path):
         try:
             signature(known.func).bind_partial(*[None] * known.takes_context, *args, **kwargs)
         except TypeError as error:
             raise AssertionError(f"{format_call(path, args, kwargs)} can never be enqueued: {error}.") from None
-    elif path and (longer := [each for each in registry.paths() if each.endswith(f".{path}")]):
-        raise AssertionError(f"There is no task called {path!r}. Did you mean {longer[0]!r}?")
+    elif isinstance(task, str) and not results and not _runs_elsewhere(task, backend_alias(task, backend)):
+        paths = [*registry.paths()]
+        similar = [each for each in paths if each.endswith(f".{task}")] or get_close_matches(task, paths, cutoff=0.8)
+        remedy = f"Did you mean {similar[0]!r}?" if similar else "If another project runs it, set UNCHECKED_FUNCTIONS."
+        raise AssertionError(f"There is no task called {task!r}. {remedy}")
+
+
+def _runs_elsewhere(path: str, alias: str) -> bool:
+    patterns = (pattern for shard in expand(alias) for pattern in get_backend(shard).settings.unchecked_functions)
+    return any(fnmatchcase(path, pattern) for pattern in patterns)
 
 
 def format_times(count: int) -> str:
@@ -131,7 +157,8 @@ def _function_path(task: DjangoTask | str | None) -> str | None:
     path: object = getattr(task, "module_path", task)
     if not isinstance(path, str | None):
         raise TypeError(f"Expected a task or its dotted path, not {task!r:.100}. Pass any arguments separately.")
-    return path
+    known = registry.find(task) if isinstance(task, str) else None  # the path may be an alias
+    return known.module_path if known else path
 
 
 def _all_results(alias: str, path: str | None) -> list[TaskResult]:
@@ -147,11 +174,11 @@ def _matches(
     result: TaskResult,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
-    queue: str | None,
+    options: dict[str, Any],
     *,
     may_be_partial: bool,
 ) -> bool:
-    if queue is not None and result.task.queue_name != queue:
+    if any(getattr(result.task, name) != value for name, value in options.items()):
         return False
     if not args and not kwargs:
         return True
@@ -177,6 +204,11 @@ def _by_name(call: BoundArguments) -> dict[str, Any]:
     for name, value in call.arguments.items():
         arguments |= value if call.signature.parameters[name].kind is Parameter.VAR_KEYWORD else {name: value}
     return arguments
+
+
+def _format_expected(task: DjangoTask | str | None, args: Any, kwargs: Any, options: dict[str, Any]) -> str:
+    priority = f" with priority {options['priority']}" if "priority" in options else ""
+    return format_call(_function_path(task), args, kwargs, options.get("queue_name")) + priority
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

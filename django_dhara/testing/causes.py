@@ -1,8 +1,8 @@
 """Collects the exceptions of failed tasks, so that they appear in the report of the test that ran them.
 
-As in a worker, a task's exception is recorded rather than raised. The test therefore fails later, at an assertion that
-does not show the cause. To make the cause visible, the task exceptions are added to pytest's report of the failing test
-(see `plugin`). With Django's test runner, they are added as a note to the exception that ends the test.
+Unless `run_all()` raises a task's exception, the test fails later, at an assertion that does not show the cause. To
+make the cause visible, the task exceptions are added to pytest's report of the failing test (see `plugin`). With
+Django's test runner, they are added as a note to the exception that ends the test.
 
 This module imports nothing from Django, because the plugin needs it before the settings are configured.
 """

@@ -18,7 +18,7 @@ from django_dhara import results
 from django_dhara.checkpoints import lease_lost_error
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.annotations import ANY_CLASS
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import Suspended, TaskFailed, WaitTimeout
@@ -60,6 +60,7 @@ def make_context(
 
     Most keyword arguments are the values of the context's attributes. All attempts before `attempt` count as failures,
     and `lease` defaults to `attempt`. Steps run, sleeps return at once, and a wait without a value raises `Suspended`.
+    After a failure, the steps in `context.cleanup()` only run if `attempt` is the last one.
 
     Args:
         task: supplies the options, such as `max_attempts`, limits and metadata. Pass `task.bind(...)` if the function
@@ -80,6 +81,7 @@ def make_context(
     claim.metadata = json.dumps(
         stored_metadata | (as_metadata(TaskSlot(claim.function, slot, previous_slot)) if slot else {})
     )
+    claim.metadata = rare_options.with_rules(claim.metadata, options.rules)
     run.steps = _DirectSteps(run, check_by_name(messages, "messages"), check_by_name(calls, "calls"))
     return RecordingContext(run)
 
@@ -172,6 +174,12 @@ class _DirectDecision(Decision):
         return super().refuse(error, **options) if isinstance(error, Suspended) else error
 
 
+class _DirectStore(MemorySteps):
+    def load(self) -> list[Record]:
+        """The answers from the test are not steps of an earlier run, which this one would have to reach."""
+        return []
+
+
 class _DirectSteps(SimulatedSteps):
     """The steps of a direct call. There is no later run, so the test supplies the answers to its waits in advance."""
 
@@ -179,7 +187,7 @@ class _DirectSteps(SimulatedSteps):
         self.table, self._results = StepTable(), results
         self.sleeps: dict[str, float] = {}
         self.called: dict[str, list[Call]] = {}
-        super().__init__(run, MemorySteps(self.table, run.options.database))
+        super().__init__(run, _DirectStore(self.table, run.options.database))
         self.decision = _DirectDecision()
         for name, value in messages.items():
             record = Record(StepKind.MESSAGE, name, StepState.TIMED_OUT)

@@ -41,7 +41,7 @@ from django_dhara import checkpoints
 from django_dhara.backend import QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.durations import parse_time_or_duration
-from django_dhara.errors import Suspended
+from django_dhara.errors import Suspended, TaskFailed, add_note
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
@@ -120,7 +120,8 @@ def run_all(
     leave_waiting: bool = False,
     messages: Mapping[str, Any] | None = None,
     skip_sleeps: bool = False,
-    replay: bool = False,
+    replay: bool | None = None,
+    raise_errors: bool | None = None,
 ) -> list[TaskResult]:
     """Run all ready tasks, and those that become ready meanwhile, in this thread and on its connection.
 
@@ -136,7 +137,10 @@ def run_all(
             for sleeps and waits. This takes precedence over `include_scheduled` and `at`.
         messages: values by name, to send to each task that waits for one. The value `WaitTimeout` times the wait out.
         skip_sleeps: end each `context.sleep()` at once. No other time passes.
-        replay: end the run after each step, to expose code that is not safe to repeat.
+        replay: end the run after each step, to expose code that is not safe to repeat. The default is the
+            option `STRICT_TESTS`.
+        raise_errors: once all tasks have run, raise the exception of the first one that is DEAD or waits for a retry.
+            The default is the option `STRICT_TESTS`.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -146,10 +150,11 @@ def run_all(
         TransactionGone: a function ended the test's transaction.
     """
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay)) as drains:
+    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay, raise_errors)) as drains:
         while any(drain.run_next() for drain in drains):
             if sum(drain.counts.total() for drain in drains) >= max_runs and any(map(Drain.has_more, drains)):
                 raise RuntimeError(_too_many_runs_message(drains, max_runs))
+    _raise_first_error(drains)
     return [result for drain in drains for result in drain.results()]
 
 
@@ -163,11 +168,13 @@ def run_one(
     messages: Mapping[str, Any] | None = None,
     skip_sleeps: bool = False,
     replay: bool = False,
+    raise_errors: bool | None = None,
 ) -> TaskResult | None:
     """Run the next task once and return its result, or None if there is none. See `run_all` for the arguments."""
     horizon = _horizon(at, include_scheduled=include_scheduled)
-    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay)) as drains:
+    with _drains(backend, queues, horizon, Plan(leave_waiting, messages, skip_sleeps, replay, raise_errors)) as drains:
         any(drain.run_next() for drain in drains)
+    _raise_first_error(drains)
     return next((result for drain in drains for result in drain.results()), None)
 
 
@@ -194,7 +201,7 @@ def _make_drain(alias: str, queue_names: tuple[str, ...] | None, horizon: timede
     if isinstance(backend, InlineBackend):
         if plan.replay:
             raise ValueError("InlineBackend has already run its tasks. For replay=True, use ManualBackend instead.")
-        plan = plan._replace(skip_sleeps=True)
+        plan = plan._replace(skip_sleeps=True, replay=False)
     if isinstance(backend, MemoryBackend):
         memory = backend.memory.on_queues(queue_names, backend.throttled_until if plan.leave_waiting else None)
         return Drain(backend, memory, horizon=horizon, plan=plan)
@@ -207,6 +214,22 @@ def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool
         return timedelta.max if include_scheduled else timedelta(0)
     limit = parse_time_or_duration(at, "at")
     return limit - timezone.now() if isinstance(limit, datetime) else limit
+
+
+def _raise_first_error(drains: list[Drain]) -> None:
+    __tracebackhide__ = True
+    failed = [each for drain in drains for each in drain.failed.values()]
+    if not failed:
+        return
+    run, state = failed[0]
+    summary = f"The task {run.claim.function} {'is DEAD' if state is State.DEAD else 'waits for a retry'}."
+    error = run.exception
+    if not isinstance(error, Exception) or isinstance(error, StopIteration):  # a test runner would not report these
+        error = TaskFailed(summary)
+        error.__cause__ = run.exception
+    total = f" In all, {len(failed)} tasks have failed." if len(failed) > 1 else ""
+    add_note(error, f"{summary}{total} If the test expects that, pass raise_errors=False.")
+    raise error
 
 
 def _too_many_runs_message(drains: list[Drain], max_runs: int) -> str:
@@ -224,7 +247,12 @@ class Drain:
 
     def __init__(self, backend: QueueBackend, store: Store, *, horizon: timedelta, plan: Plan | None = None) -> None:
         plan = plan or Plan()
-        self._backend, self._store, self._leave_waiting, self._replay = backend, store, plan.leave_waiting, plan.replay
+        self._backend, self._store, self._leave_waiting = backend, store, plan.leave_waiting
+        is_strict, self._limits_replays = backend.settings.strict_tests, plan.replay is None
+        self._replay = is_strict if plan.replay is None else plan.replay
+        self._raises_errors = is_strict if plan.raise_errors is None else plan.raise_errors
+        #: With `raise_errors`: each task whose latest run has failed, with that run and the state after it.
+        self.failed: dict[UUID, tuple[Run, State | None]] = {}
         self._answers = Answers(store, backend.alias, plan.messages, skip_sleeps=plan.skip_sleeps)
         #: Set to True by `simulate_shutdown()`. After that, no more tasks are claimed.
         self.has_stopped = False
@@ -262,6 +290,7 @@ class Drain:
         # A task that had expired, or that was requeued to wait for its limits, did not actually run.
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):
             self._count(run)
+            self._note_failure(run, state)
         self.has_stopped |= run.stopping
         if self._leave_waiting and isinstance(run.outcome, Snoozed) and run.outcome.step is None:
             self._store.set_aside(claim.id)
@@ -283,14 +312,21 @@ class Drain:
             raise run.exception
 
     def _count(self, run: Run) -> None:
-        """Count a run. A replay is free if it has asked for the step at which the previous run ended."""
+        """Count a run. A replay is free if it has asked for the step at which the previous run ended, if any."""
         outcome, steps, last_step = run.outcome, run.steps, self._ran.get(run.claim.id)
         step = outcome.step if isinstance(outcome, Snoozed) else None
         is_replay = self._replay and isinstance(outcome, Snoozed) and step is not None and not outcome.delay
-        if not (is_replay and isinstance(steps, SimulatedSteps) and last_step in steps.requested):
+        if not (is_replay and isinstance(steps, SimulatedSteps) and last_step in (None, *steps.requested)):
             self.counts[run.claim.function] += 1
         self._ran[run.claim.id] = step
         self._runs += 1
+
+    def _note_failure(self, run: Run, state: State | None) -> None:
+        has_failed = run.unknown or state is State.DEAD or isinstance(run.outcome, Failed | TimedOut)
+        if self._raises_errors and has_failed and state is not State.CANCELED:
+            self.failed[run.claim.id] = run, state
+        else:
+            self.failed.pop(run.claim.id, None)
 
     def end(self) -> None:
         """Restore the original times of tasks that are still waiting."""
@@ -351,7 +387,7 @@ class Drain:
         if run.outcome is None:
             checkpoint = run.claim.checkpoint
             store = self._backend.step_store(*run.key, run.worker)
-            run.steps = steps = SimulatedSteps(run, store, interrupts=self._replay)
+            run.steps = steps = SimulatedSteps(run, store, interrupts=self._replay, limits_replays=self._limits_replays)
             with Shield(run.claim.function) as shield, running(run):
                 steps.on_committed = shield.keep_changes
                 self._call(run)

@@ -19,4 +19,6 @@ class Plan(NamedTuple):
     leave_waiting: bool = False
     messages: Mapping[str, Any] | None = None
     skip_sleeps: bool = False
-    replay: bool = False
+    #: For these two, None means the backend's option `STRICT_TESTS`.
+    replay: bool | None = False
+    raise_errors: bool | None = False

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from django_dhara.steps.running.decision import Block
     from django_dhara.testing.drain import Store
 
+#: Each replay goes through all earlier steps. So unless the test asks for all replays, a task with more steps than this
+#: is only replayed each time their number has doubled.
+ALWAYS_REPLAYED = 64
+
 
 def steps_of(result: TaskResult, /) -> dict[str, Any]:
     """Return the values of a task's finished steps and waits by name, in the order in which they began.
@@ -74,8 +78,9 @@ def is_timeout(answer: object) -> bool:
 class SimulatedSteps(Steps):
     """The steps of a run in a test."""
 
-    def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False) -> None:
+    def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False, limits_replays: bool = False) -> None:
         super().__init__(run, store, interrupts=interrupts)
+        self._limits_replays = limits_replays
         #: The names of all steps that the function has asked for, in order.
         self.requested: dict[str, None] = {}
         #: Called after each change to a step has been committed.
@@ -100,6 +105,8 @@ class SimulatedSteps(Steps):
 
     def committed(self, record: Record, **options: Any) -> None:
         self.on_committed()
+        if self._limits_replays and len(self.records) > ALWAYS_REPLAYED and len(self.records).bit_count() > 1:
+            options["may_interrupt"] = False
         super().committed(record, **options)
 
 

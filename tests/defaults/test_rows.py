@@ -30,7 +30,7 @@ class Site:
         if self.runner == "worker":
             assert self.fixture("crew").run("dhara_worker", "--burst", **self._env | env).ends(60) == 0
         else:
-            run_all()
+            run_all(raise_errors=False)
         for result in results:
             result.refresh()
 

@@ -1410,7 +1410,7 @@ def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     assert before == after < during
 
 
-@relies_on("Python", "dis.get_instructions", "steps/running/unwinding.py")
+@relies_on("Python", "dis.get_instructions", "steps/inference/unwinding.py steps/running/handling.py")
 def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
     """They show whether an exception skips a step that is already stored."""
     instructions = dis.get_instructions(compile("step(1)\nstep('ship')", "<task>", "exec"))

@@ -900,7 +900,6 @@ def test_cleanup_waits_for_the_last_attempt(effects, cleanup, source, fails):
     assert "declined with 51" in result.errors[0].traceback
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize("form", ["astep", "sync_to_async", "shield"])
 def test_async_cleanup_waits_for_the_last_attempt(effects, form):
     async def body(context):

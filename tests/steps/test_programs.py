@@ -1,6 +1,6 @@
 """Under any failures, crashes, cancels and replays, a task has the effects of one plain execution of its function.
 
-The programs are generated from consecutive seeds. This runs 20,000 of them, and prints how they have ended:
+The programs are generated from consecutive seeds. This runs up to 20,000 of each form, and prints how they have ended:
 
     EFFORT=200 .venv/bin/pytest tests/steps/test_programs.py -s
 """
@@ -19,6 +19,9 @@ from tests.support.program_reference import verify
 from tests.support.program_runs import World, compiled
 from tests.support.programs import generate
 
+#: The number of programs of each form. In the last one, a deploy adds the declarations while the task is under way.
+PROGRAMS = {"inferred": 100, "declared": 60, "declared later": 30}
+
 
 @pytest.fixture(autouse=True)
 def _no_logging():
@@ -28,11 +31,11 @@ def _no_logging():
     logging.disable(logging.NOTSET)
 
 
-def run_and_verify(seed, backend, *, replay):
+def run_and_verify(seed, backend, *, replay, form="inferred"):
     """Return how the program of this seed ends. If it dies, an operator retries it, which must be safe too."""
-    source = generate(seed)
-    with compiled(source, seed) as program:
-        world = World(program, seed, backend, replay)
+    source = generate(seed, declares=form != "inferred")
+    with compiled(source, seed) as program, compiled(generate(seed), f"{seed}-old") as old:
+        world = World(old, seed, backend, replay, {2 + seed % 7 if form == "declared later" else 1: program})
         try:
             ending = verify(world, world.finish())
             if world.result.state == State.DEAD:
@@ -57,14 +60,18 @@ def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_ma
 
 @pytest.mark.timeout(120 + times(10))
 @pytest.mark.parametrize("replay", [False, True])
-def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay, monkeypatch):
+@pytest.mark.parametrize("form", PROGRAMS)
+def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay, form, monkeypatch, request):
     """No replay may warn of another path either, so these programs do the same with STRICT_REPLAYS."""
+    if form == "declared":
+        request.getfixturevalue("new_defaults")
+        monkeypatch.delattr("django_dhara.steps.inference.unwinding.find_handling")
     endings, problems = Counter(), []
     event = SimpleNamespace(log_throttled=lambda _, **fields: problems.append(f"Seed {seed} has warned: {fields}"))
     monkeypatch.setattr(log_lines, "PATH_CHANGED", event)
-    for seed in range(times(100)):
+    for seed in range(times(PROGRAMS[form])):
         try:
-            endings[run_and_verify(seed, dhara_manual, replay=replay)] += 1
+            endings[run_and_verify(seed, dhara_manual, replay=replay, form=form)] += 1
         except AssertionError as problem:
             problems.append(str(problem))
     print(dict(endings.most_common()))

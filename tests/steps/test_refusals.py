@@ -32,7 +32,9 @@ from tests.support.durable_runs import (
 )
 
 pytestmark = pytest.mark.usefixtures("db")
-METHODS = [name for name in vars(StepMethods) if not name.startswith("_") and name != "token"]
+METHODS = [
+    name for name in vars(StepMethods) if not name.startswith("_") and name not in ("token", "cleanup", "fallback")
+]
 
 
 @pytest.mark.promise

@@ -6,6 +6,7 @@ code raises, are left open: the queue is right if any choice gives the effects a
 
 import asyncio
 import sys
+from contextlib import nullcontext
 
 from django_dhara.errors import Discard, StepError, TaskFailed, WaitTimeout
 from django_dhara.states import State
@@ -148,6 +149,8 @@ class Execution:
         self.given_up.append((error, self.position))
 
     # -------------------------------------------------------------------------------------------------- the context
+
+    cleanup = fallback = nullcontext
 
     @property
     def is_last_attempt(self):

@@ -90,6 +90,16 @@ def aexit_stack(function):
     return stack
 
 
+def clean_up(context, function):
+    with context.cleanup():
+        function()
+
+
+async def aclean_up(context, function):
+    with context.cleanup():
+        await function()
+
+
 class Rows(QuerySet):
     """Three rows that need no database. They can be filtered as `each()` does it, by `pk__gt` and `pk__lte`."""
 
@@ -125,6 +135,7 @@ async def arun_program(context):
 GLOBALS = {"ROWS": Rows(Book), "child": child, "gather": asyncio.gather, "sync_to_async": sync_to_async}
 GLOBALS |= {value.__name__: value for value in (Declined, Wrapped, Discard, TaskFailed, WaitTimeout, code, suppress)}
 GLOBALS |= {value.__name__: value for value in (OnExit, finishing, afinishing, exit_stack, aexit_stack)}
+GLOBALS |= {"clean_up": clean_up, "aclean_up": aclean_up}
 
 
 @contextmanager
@@ -171,6 +182,8 @@ class World:
     seed: int
     backend: object
     replay: bool
+    #: The programs that deploys bring, by the number of the first run that has them.
+    deploys: dict = field(default_factory=dict)
     effects: list = field(default_factory=list)
     #: The story for people to read, and the effects that began in a run after it had been stopped.
     log: list = field(default_factory=list)
@@ -255,9 +268,10 @@ class World:
         """Run the task until it is COMPLETED or DEAD, and return its result."""
         while self.entry.state not in FINAL:
             self.runs, self.is_stopped = self.runs + 1, False
+            self.program = self.deploys.get(self.runs, self.program)
             assert self.runs < MAX_RUNS, "the task never ends"
             self.log.append(f"run {self.runs}, attempt {self.entry.claim.failures + 1} of {self.max_attempts}")
-            assert run_one(include_scheduled=True, replay=self.replay), "the task waits forever"
+            assert run_one(include_scheduled=True, replay=self.replay, raise_errors=False), "the task waits forever"
             if self.entry.state is State.CANCELED:
                 self.revive(self.entry)
             self.answer_waits()

@@ -46,8 +46,9 @@ class Place(NamedTuple):
         return self._replace(suffix=self.suffix + "?", is_guarded=self.is_guarded or is_guarded)
 
 
-def generate(seed):
-    return Generator(Random(seed)).program()
+def generate(seed, *, declares=False):
+    """With `declares`, the same program has `context.cleanup()` or `context.fallback()` in each handler."""
+    return Generator(Random(seed), declares).program()
 
 
 def indented(lines, level=0):
@@ -59,8 +60,8 @@ def indented(lines, level=0):
 class Generator:
     """Each method that takes a `Place` returns the lines of a statement, with a nested list for each block."""
 
-    def __init__(self, random):
-        self.random, self.numbers = random, count(1)
+    def __init__(self, random, declares):
+        self.random, self.numbers, self.declares = random, count(1), declares
         self.max_depth = random.choice([1, 1, 2, 2, 2, 3])
         self.a, self.async_, self.await_ = ("a", "async ", "await ") if random.random() < 0.3 else ("", "", "")
 
@@ -80,6 +81,9 @@ class Generator:
         weights = simple | compound if place.depth < self.max_depth else simple
         statements = self.random.choices(list(weights), list(weights.values()), k=self.random.choice([1, 1, 2]))
         return [line for statement in statements for line in statement(place._replace(depth=place.depth + 1))]
+
+    def declared(self, form, lines):
+        return [f"with context.{form}():", lines] if self.declares else lines
 
     def name(self, kind, place):
         return f'{"f" if "{" in place.suffix else ""}"{kind}{next(self.numbers)}{place.suffix}"'
@@ -127,7 +131,7 @@ class Generator:
         name = self.name("retried?", place)
         call = self.random.choice([self.step_call, self.step_call, self.each_call])(name, f"{name} + '#' * again")
         handler = self.random.choice([["pass"], ["if again == 2:", ["raise"]]])
-        handler += self.sleep(inner) if self.random.random() < 0.3 else []
+        handler += self.declared("fallback", self.sleep(inner)) if self.random.random() < 0.3 else []
         return ["for again in range(3):", ["try:", [self.keep(call), "break"], "except (Declined, OSError):", handler]]
 
     def misuse(self, place):
@@ -146,20 +150,21 @@ class Generator:
         lines = ["try:", self.block(place.tried(is_guarded=any(handler in others for handler in handlers)))]
         for classes, handler in zip(caught, handlers, strict=True):
             inner = place._replace(may_return=place.may_return and handler in others)  # the others always raise
-            lines += [f"except {classes} as error{place.depth}:", self.filled(handler, inner)]
+            form = "fallback" if handler in others else "cleanup"
+            lines += [f"except {classes} as error{place.depth}:", self.filled(handler, inner, form)]
         if caught and self.random.random() < 0.2:
             lines += ["else:", self.block(place)]
         if not caught or self.random.random() < 0.2:
-            lines += ["finally:", self.block(place._replace(may_return=False))]
+            lines += ["finally:", self.declared("cleanup", self.block(place._replace(may_return=False)))]
         return lines
 
-    def filled(self, template, place):
+    def filled(self, template, place, form):
         lines = []
         for line in template:
             if line is ...:
-                lines += self.block(place)
+                lines += self.declared(form, self.block(place))
             elif isinstance(line, list):
-                lines.append(self.filled(line, place))
+                lines.append(self.filled(line, place, form))
             else:
                 lines.append(line.replace("error", f"error{place.depth}"))  # a nested handler unbinds its variable
         return lines
@@ -169,6 +174,7 @@ class Generator:
             return ["with suppress(Exception):", self.block(place.tried(is_guarded=True))]
         manager = self.random.choice(["OnExit", f"{self.a}finishing", f"{self.a}exit_stack"])
         step = self.step_call(self.name("exit", place))
+        step = f"{self.a}clean_up(context, lambda: {step})" if self.declares else step
         return [f"{self.async_}with {manager}(lambda: {step}):", self.block(place.tried(is_guarded=False))]
 
     def loop(self, place):

@@ -1,7 +1,6 @@
 """Durable tasks in `django_dhara.testing`. Every backend passes the same scenarios."""
 
 import asyncio
-import linecache
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -582,7 +581,7 @@ exec(examples("topics/steps.md", "Steps and waits")[0])  # this defines `fulfill
 
 
 @not_inline
-def test_the_examples_of_the_manual_run(backend, db, monkeypatch):
+def test_the_examples_of_the_manual_run(backend, db, new_defaults, monkeypatch):
     monkeypatch.setattr(Note, "total", 5, raising=False)
     for example in examples("topics/testing.md", "Durable tasks") + examples("reference/testing.md", "Durable tasks"):
         exec(example, {**globals(), "order": Note.objects.create()})
@@ -594,13 +593,11 @@ class Declined(Exception):
 
 carrier = wallet = is_subscribed = send_tips = None
 for heading in ("When a step fails", "Sleep"):  # these define `pay`, `deliver` and `onboard`
-    source = "\n".join(examples("topics/steps.md", heading))
-    linecache.cache[heading] = (len(source), None, source.splitlines(keepends=True), heading)  # Dhara reads the source
-    exec(compile(source, heading, "exec"))
+    exec("\n".join(examples("topics/steps.md", heading)))
 
 
 @not_inline
-def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, monkeypatch):
+def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, new_defaults, monkeypatch):
     services = Mock()
     services.bank.charge.side_effect = [Declined, "ch_1"]
     services.wallet.charge.return_value = services.bank.refund.return_value = services.send_tips.return_value = None
@@ -612,7 +609,7 @@ def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, monk
     states = []
     for name, argument in (("pay", order := Note.objects.create()), ("deliver", order), ("onboard", 7)):
         result = globals()[name].enqueue(argument)
-        run_all(replay=True, messages={"delivered": None}, include_scheduled=True)
+        run_all(raise_errors=False, messages={"delivered": None}, include_scheduled=True)
         result.refresh(), states.append(result.state)
     assert states == ["COMPLETED", "DEAD", "COMPLETED"]
     assert [name for name, _, _ in services.mock_calls] == [

@@ -5,6 +5,6 @@ steps.py          stores a step, or returns its stored value
 each.py           `context.each()`
 decision.py       keeps a function from swallowing a refusal
 step_failures.py  keeps a replay on the path that an exception has opened
-unwinding.py      predicts whether an exception that is being handled will end the run
-raised.py         predicts which exception a `raise` statement raises
+declarations.py   `context.cleanup()` and `context.fallback()`
+handling.py       finds the exception that the function is handling
 """

@@ -18,13 +18,24 @@ class Block(Generic[T]):
     `@contextmanager` does not let all exceptions pass: it fails for StopIteration, and for a frozen dataclass.
     """
 
-    def __init__(self, value: T, on_exit: Callable[[BaseException | None], None]) -> None:
-        self._value, self._on_exit = value, on_exit
+    def __init__(
+        self, value: T, on_exit: Callable[[BaseException | None], None], on_enter: Callable[[], None] | None = None
+    ) -> None:
+        self._value, self._on_exit, self._on_enter = value, on_exit, on_enter
 
     def __enter__(self) -> T:
+        if self._on_enter:
+            self._on_enter()
         return self._value
 
     def __exit__(self, cls: object, error: BaseException | None, traceback: object) -> None:
+        self._on_exit(error)
+
+    async def __aenter__(self) -> T:
+        """A needless `async with context.cleanup()` must work, since the slip might only show after a real failure."""
+        return self.__enter__()
+
+    async def __aexit__(self, cls: object, error: BaseException | None, traceback: object) -> None:
         self._on_exit(error)
 
 

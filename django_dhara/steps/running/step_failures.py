@@ -13,7 +13,7 @@ from asyncio import CancelledError, sleep
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django_dhara.encoding import exceptions, payload
@@ -34,9 +34,13 @@ from django_dhara.errors import (
 from django_dhara.run import backoff
 from django_dhara.states import EXPIRED, StepKind, StepState
 from django_dhara.steps import failures
+from django_dhara.steps.inference import unwinding
 from django_dhara.steps.path import StoredPath
 from django_dhara.steps.records import MAX_BYTES, Attempt, Record, display_name
-from django_dhara.steps.running.unwinding import Handling, find_handling
+from django_dhara.steps.running.decision import Block
+from django_dhara.steps.running.declarations import Declarations, undeclared_error
+from django_dhara.steps.running.handling import Handling, handled_exception, later_literals
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.steps.running.steps import Steps
@@ -104,8 +108,9 @@ class Failures:
         self.interruption: BaseException | None = None
         #: True if the function has been told that no attempt follows. Its steps then no longer reset the budgets.
         self.has_promised_end = False
-        #: True if a step in a handler has been left for a later run.
-        self.has_postponed = False
+        #: The exception that ends the run, if a step in a handler has been left for a later one.
+        self.postponed_by: BaseException | None = None
+        self._declarations = Declarations()
 
     # ---------------------------------------------------------------------------------------------------- in a step
 
@@ -155,9 +160,34 @@ class Failures:
 
     # ------------------------------------------------------------------------------------------------ before a step
 
+    def declare(self, *, is_cleanup: bool) -> Block[None]:
+        """See `Context.cleanup` and `Context.fallback`."""
+        block = None
+
+        def enter() -> None:
+            nonlocal block
+            block = self._declarations.enter(self._handled_exception(), is_cleanup=is_cleanup)
+
+        def leave(error: BaseException | None) -> None:
+            if block is not None:
+                self._declarations.leave(block, error, self.postponed_by)
+
+        return Block(None, leave, enter)
+
     def find_handling(self) -> Handling | None:
         """Return the exception that the function is handling. Call this on the function's own thread."""
-        return find_handling(self._is_own, self._latest.error if self._latest else None)
+        error = self._handled_exception()
+        if declared := self._declarations.find(error):
+            return declared
+        if error is None and sys.exception() is None:
+            return None
+        if self._steps.run.rules.declared_cleanup:
+            return None if error is None else Handling(error, find_skipped=partial(later_literals, error))
+        return unwinding.find_handling(self._is_own, self._latest.error if self._latest else None)
+
+    def _handled_exception(self) -> BaseException | None:
+        error = handled_exception(self._latest.error if self._latest else None)
+        return error if self._is_own(error) else None
 
     def _is_own(self, error: BaseException | None) -> bool:
         """Whether the function has raised the exception, and would be retried if it ended the run."""
@@ -167,7 +197,7 @@ class Failures:
     def loaded(self) -> None:
         """Read the note of repairs, and the marks of earlier runs; see `_mark`."""
         run = self._steps.run
-        self.path = StoredPath(run.claim, self._steps.records, run.options)
+        self.path = StoredPath(run.claim, self._steps.records, run.rules)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE) and not self._is_binding(record):
                 self._optional.add(record.name)
@@ -212,6 +242,8 @@ class Failures:
 
     def _follow(self, name: str, *, is_new: bool) -> None:
         self._resolve_interruption()
+        self._check_declared(name)
+        self._declarations.note_step()
         latest, self._latest, handling = self._latest, None, self.handling
         missed: list[_Failure] = []
         if handling is not None and handling.snoozes:  # the function asks to try again after this step
@@ -232,6 +264,25 @@ class Failures:
             if problem := self.path.check(f"starts {name!r}", name):  # a mark would count as a new step
                 raise StepError(problem)
             self._mark(name, handling)
+
+    def _check_declared(self, name: str) -> None:
+        """Refuse a step that needs a declaration, before any failure is stored. An older task only logs that."""
+        handling, run = self.handling, self._steps.run
+        if handling is None or handling.is_declared:
+            return
+        failed = next(filter(self._is_of_failed_step, self._declarations.uncovered(handling.error)), None)
+        if failed is not None and run.rules.declared_cleanup:
+            self._steps.stop_if_canceled()
+            raise undeclared_error(name, failed)
+        if failed is not None or handling.outgoing is not None:
+            _log_inference_once(run.claim.function)
+
+    def _is_of_failed_step(self, error: BaseException) -> bool:
+        """A wait that has timed out does not count. It is never retried, so both declarations would mean the same."""
+        if (latest := self._latest) and (latest.error is error or isinstance(error, CancelledError)):
+            return bool(latest.store) or not isinstance(error, WaitTimeout)
+        followed = self._followed.get(id(error))
+        return bool(followed and followed.attempt) and not any(isinstance(each, WaitTimeout) for each in causes(error))
 
     def _attempt_of(self, failure: _Failure) -> Attempt | None:
         return self._steps.run.attempt if failure.store else failure.attempt
@@ -260,7 +311,7 @@ class Failures:
         """
         error, origin = handling.error, self._origin(handling.error, latest)
         mark = self._steps.stored(StepKind.STEP, failures.BEFORE + name)
-        if is_marked := mark is not None and failures.details_of(mark) == self._place_of(handling):
+        if is_marked := mark is not None and self._is_mark_of(mark, handling):
             self._reach(failures.BEFORE + name)
         if not is_marked and (origin is None or origin.store):
             self._steps.stop_if_canceled()
@@ -280,6 +331,8 @@ class Failures:
         if not (ahead and handling.skips_steps) or (handling.outgoing is error and isinstance(error, Cancel | Discard)):
             return
         # A deploy may have added the step that has failed. But it may also have removed those that were not reached.
+        if handling.is_declared:  # its literals include those of the handlers that ran before a repair
+            ahead -= self.path.followed
         if is_plain or not ahead.isdisjoint(handling.find_skipped()):
             error = (handling.outgoing or error) if isinstance(error, CancelledError) else error
             remedy = "Move code that may fail into a step." if is_plain else "Skip the new step in older tasks."
@@ -300,7 +353,7 @@ class Failures:
     def _postpone(self, error: BaseException) -> NoReturn:
         """End the run with this exception, and leave the cleanup step for a later run."""
         self._steps.decision.refuse(error, keeps_traceback=True)
-        self.has_postponed = True
+        self.postponed_by = error
         raise Suspended if self.handling and self.handling.hides_outgoing else error
 
     def _mark(self, name: str, handling: Handling) -> None:
@@ -309,6 +362,11 @@ class Failures:
         self._steps.insert(record)
         self._steps.committed(record, may_interrupt=False)
         self._reach(record.name)
+
+    def _is_mark_of(self, mark: Record, handling: Handling) -> bool:
+        stored, place = failures.details_of(mark), self._place_of(handling)
+        was_inferred = handling.is_declared and "last" in stored  # a deploy has added the declaration since
+        return bool(stored["class"] == place["class"]) if was_inferred else stored == place
 
     def _place_of(self, handling: Handling) -> dict[str, Any]:
         """Return what a replay must have in common with a mark. The message may well contain a time or an address."""
@@ -328,8 +386,9 @@ class Failures:
     def _remember(self, failure: _Failure) -> None:
         self._followed.pop(id(failure.error), None)
         self._followed[id(failure.error)] = failure
-        if len(self._followed) > MAX_REMEMBERED:
-            del self._followed[next(iter(self._followed))]
+        for key, old in [*self._followed.items()][:-MAX_REMEMBERED]:
+            if not self._declarations.covers(old.error):
+                del self._followed[key]
 
     def _origin(self, error: BaseException | None, latest: _Failure | None, **options: bool) -> _Failure | None:
         """Return the known failure that an exception is, or wraps. See `causes` for the options."""
@@ -437,15 +496,26 @@ class Failures:
     def explain_if_final(self, error: BaseException) -> bool:
         """Return whether a retry is pointless or unsafe after this exception, and if so, say why in a note."""
         origin = self._origin(error, self._latest)
-        is_final = origin is not None and origin.is_final
+        is_final = self._ends_cleanup(error) if origin is None else origin.is_final
         if note := self.divergence("has failed") or (is_final and _FINAL):
             add_note(error, note)
         if is_endless := origin is None and isinstance(error, Snooze) and self._handles_stored_failure(error):
             add_note(error, _ENDLESS)
         return is_final or is_endless
 
+    def _ends_cleanup(self, error: BaseException) -> bool:
+        """Whether a handler has raised this after its cleanup, in place of a failure that has had its attempts."""
+        handled = exceptions.linked(error, "__context__")
+        is_failure = isinstance(error, Exception) and not isinstance(error, Snooze | SoftTimeout)
+        return is_failure and handled is not None and handled is self._declarations.cleaned_up
+
     def _handles_stored_failure(self, snooze: Snooze) -> bool:
         """Waits and calls do not count, because the released versions have let a function poll after their failures."""
         handled = self._origin(snooze.__context__, self._latest)
         is_stored = handled is not None and handled.is_final and handled.attempt is not None
         return is_stored and not (self._steps.run.stopping or isinstance(snooze.__context__, WaitTimeout | TaskFailed))
+
+
+@cache
+def _log_inference_once(function: str) -> None:
+    log_lines.CLEANUP_INFERRED.log(function=function)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial, wraps
@@ -62,11 +62,11 @@ def may_have_skipped_steps(run: Run) -> bool:
     if run.task is None or not run.task.takes_context or run.claim.function in registry.internal:
         return False
     names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
-    return run.options.strict_replays or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
+    return run.rules.strict_replays or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
 
 
 def no_steps() -> Block[None]:
-    """Return a block in which a step raises LookupError and leaves no trace; see `raised.py`."""
+    """Return a block in which a step raises LookupError and leaves no trace; see `inference/raised.py`."""
     token = _allows_steps.set(False)
     return Block(None, lambda _: _allows_steps.reset(token))
 
@@ -139,6 +139,21 @@ class StepMethods:
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
         return f"{self._run.claim.id}:{name}"
+
+    def cleanup(self) -> AbstractContextManager[None, None]:
+        """Declare that the steps in this `with` block run only after the last attempt of the code that has failed.
+
+        Use it inside an `except` or `finally` block. While attempts are left, the run fails at the block's first step,
+        with the exception that is being handled. If there is no exception, the steps run as usual.
+        """
+        return self._steps.failures.declare(is_cleanup=True)
+
+    def fallback(self) -> AbstractContextManager[None, None]:
+        """Declare that the steps in this `with` block run at once, and that the failed step is never tried again.
+
+        Use it inside an `except` block. Like `cleanup()`, it takes a plain `with` in an `async def` function too.
+        """
+        return self._steps.failures.declare(is_cleanup=False)
 
     @_guarded
     @blocking("astep")

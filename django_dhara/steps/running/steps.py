@@ -42,7 +42,7 @@ from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
-    from django_dhara.steps.running.unwinding import Handling
+    from django_dhara.steps.running.handling import Handling
     from django_dhara.tasks import Call
 
 T = TypeVar("T")
@@ -112,10 +112,12 @@ class Steps:
         if self._awaited is None:  # otherwise, the async form has done this on the function's own thread
             if self.is_closed:
                 raise self.decision.refuse(StepError(_TOO_LATE))
-            if self.failures.has_postponed and (seen := self.failures.find_handling()) and seen.hides_outgoing:
+            has_postponed = self.failures.postponed_by is not None
+            if has_postponed and (seen := self.failures.find_handling()) and seen.hides_outgoing:
                 raise Suspended  # `stop_if_ignored()` would raise the exception that postponed an earlier step
             self.decision.stop_if_ignored()
-            self.failures.handling = self.failures.find_handling() or handling
+            is_declared = handling is not None and handling.is_declared
+            self.failures.handling = handling if is_declared else self.failures.find_handling() or handling
         return Block(None, self._decide)
 
     def _decide(self, error: BaseException | None) -> None:
@@ -286,7 +288,7 @@ class Steps:
                 f"{record.name!r} was given {len(calls)} calls, but had {len(ids)} in an earlier run. Choose the calls "
                 "in a step, so that each run gets the same ones."
             )
-        has_order = len(ids) > 1 and (record.is_open or self.run.options.strict_replays)
+        has_order = len(ids) > 1 and (record.is_open or self.run.rules.strict_replays)
         if has_order or self.failures.path.predates_correction(record):
             self._compare_arguments(record, calls)
 

@@ -38,7 +38,8 @@ def purchase(context, uid):
     try:
         _step(context, "card", Planned)
     except Planned:
-        _step(context, "wallet")
+        with context.fallback():
+            _step(context, "wallet")
     context.sleep("pause", PAUSE)
 
 
@@ -55,7 +56,8 @@ def rental(context, uid, is_fatal, item="first"):
     try:
         _step(context, "use", Discard if is_fatal else Planned, item=item)
     finally:
-        _step(context, "release")
+        with context.cleanup():
+            _step(context, "release")
 
 
 catalog.RAISES[path_of(rental)] = {"StepError"}  # a rule below says when

@@ -27,7 +27,8 @@ async def quote(context, uid, seconds):
         async with asyncio.timeout(TIMEOUT):
             source = await context.astep("carrier", ask_carrier)
     except TimeoutError:
-        source = await context.astep("list", use_list)
+        with context.fallback():
+            source = await context.astep("list", use_list)
     event("price", source=source, **run_of(context))
     await context.asleep("pause", 0.01)
 

@@ -11,54 +11,32 @@ import ast
 import linecache
 import sys
 from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dis import get_instructions
 from functools import lru_cache, partial
 from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.core.exceptions import ObjectDoesNotExist
 
 from django_dhara.encoding.exceptions import causes, linked
 from django_dhara.errors import Cancel, Discard, Snooze
-from django_dhara.steps.running.raised import INCOMPLETE, predict_raise, predict_text, resolve
+from django_dhara.steps.inference.raised import INCOMPLETE, predict_statement, predict_text, resolve
+from django_dhara.steps.running.handling import (
+    CALLERS,
+    Handling,
+    closed_for,
+    head_of,
+    is_held_back,
+    is_running,
+    module_of,
+)
 from django_dhara.steps.running.step_methods import StepMethods
 
 _TRY, _WITH = ast.Try | ast.TryStar, ast.With | ast.AsyncWith
 _STEP_METHODS = {prefix + name for name in ("step", "each", "sleep", "receive", "run") for prefix in ("", "a")}
-#: These packages call the task's function. Their handlers are not part of the task.
-_CALLERS = (
-    "django_dhara.run.",
-    "django_dhara.steps.running.",
-    "django_dhara.checkpoints.",
-    "asgiref.",
-    "asyncio.",
-    "threading.",
-)
-
-
-class Handling(NamedTuple):
-    """An exception that the function is handling."""
-
-    error: BaseException
-    #: The exception with which the function will end, or None if it may recover.
-    outgoing: BaseException | None = None
-    #: Whether the exception may be raised again after the block that is handling it.
-    may_continue: bool = False
-    #: Whether the exception may have kept steps in the `try` block from running.
-    skips_steps: bool = True
-    #: Whether the `try` merely stands for an `if`, as in "get the row, or else create it".
-    is_condition: bool = False
-    #: For a condition, the name of the last step in its `except` block, if that step comes after this line.
-    last_step: str | None = None
-    #: Whether the `except` block ends the run with a `Snooze` of its own.
-    snoozes: bool = False
-    #: Whether the step must not raise `outgoing`: it is incomplete, or a block would take it for the step's failure.
-    hides_outgoing: bool = False
-    #: Returns the string literals, such as names of steps, in the code that the exception keeps from running.
-    find_skipped: Callable[[], Iterable[str]] = tuple
 
 
 def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseException | None) -> Handling | None:
@@ -66,49 +44,29 @@ def find_handling(is_own: Callable[[BaseException | None], bool], latest: BaseEx
 
     If the function recovers from that exception, but is in the cleanup for an earlier one, return the earlier one.
     """
-    if latest is not None and (frame := _head(latest)[0]) and _module(frame) == "contextlib." and _is_running(frame):
-        return _predict(latest)  # an `ExitStack` holds it back until it has called its other callbacks
+    if latest is not None and is_held_back(latest):
+        return _predict(latest)
     if (error := sys.exception()) is None or not is_own(error):
         return None
     handling = _predict(error)
     if not handling.may_continue:
         context = linked(error, "__context__")
         if context is None and isinstance(error, GeneratorExit):  # that of an asynchronous generator has no context
-            context = _closed_for()
+            context = closed_for()
         for earlier in causes(context, by_context=True):
-            if is_own(earlier) and _is_running(_head(earlier)[0]) and (outer := _predict(earlier)).may_continue:
+            if is_own(earlier) and is_running(head_of(earlier)[0]) and (outer := _predict(earlier)).may_continue:
                 return outer
     return handling
 
 
-def _closed_for() -> BaseException | None:
-    """Return the exception because of which `aclosing()` is closing a generator, if any."""
-    frames = (frame for frame, _ in walk_stack(sys._getframe()))  # noqa: SLF001
-    exits = (frame for frame in frames if frame.f_code is aclosing.__aexit__.__code__)
-    return next((frame.f_locals["exc_info"][1] for frame in exits), None)
-
-
-def _is_running(frame: FrameType | None) -> bool:
-    return any(frame is running for running, _ in walk_stack(sys._getframe()))  # noqa: SLF001
-
-
-def _head(error: BaseException) -> tuple[FrameType | None, int]:
-    """Return the outermost frame that an exception has reached, and the line at which it arrived there."""
-    if type(error) is ExceptionGroup and not error.message:  # `except*` has wrapped it
-        error = error.exceptions[0]
-    # asgiref raises the exception again on the thread that it calls, which adds a frame.
-    entries = (entry for entry in walk_tb(error.__traceback__) if not _module(entry[0]).startswith("asgiref."))
-    return next(entries, (None, 0))
-
-
 def _predict(error: BaseException) -> Handling:
-    frame, raised_at = _head(error)
+    frame, raised_at = head_of(error)
     if frame is None or isinstance(error, GeneratorExit):  # it may come from a `break`
         return Handling(error)
     # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
     outgoing: BaseException | None = TimeoutError() if isinstance(error, CancelledError) else error
     statement, handler = _handling_block(frame, raised_at)
-    if statement is None and _module(frame) != "contextlib.":
+    if statement is None and module_of(frame) != "contextlib.":
         return Handling(error, outgoing, may_continue=True) if _read_source(frame) is None else Handling(error)
     exits = [*_exits(handler, frame.f_lineno)] if handler else []
     # A handler that leaves also skips the steps after the `try`. But a task may clean up once its row has been deleted.
@@ -152,7 +110,7 @@ def _find_last_step(handler: ast.ExceptHandler, frame: FrameType) -> str | None:
 def _is_guarded(head: FrameType, raised_at: int, error: BaseException) -> bool:
     """Whether a `try` or a `with` that has begun since the exception arrived in `head` may react to this one."""
     for frame, line in walk_stack(sys._getframe()):  # noqa: SLF001
-        for node in () if _module(frame).startswith((*_CALLERS, "contextlib.")) else _nodes_around(frame):
+        for node in () if module_of(frame).startswith((*CALLERS, "contextlib.")) else _nodes_around(frame):
             is_new = (frame is not head or node.lineno > raised_at) and _contains(node.body, line)
             if is_new and (isinstance(node, _WITH) or any(_catches(each.type, frame, error) for each in node.handlers)):
                 return True
@@ -163,7 +121,7 @@ def _is_guarded(head: FrameType, raised_at: int, error: BaseException) -> bool:
 
 def _skipped_literals(error: BaseException, head: FrameType, statement: Any, *, leaves: bool) -> Iterator[str]:
     for frame, raised_at in walk_tb(error.__traceback__):
-        for each in () if _module(frame).startswith(_CALLERS) else get_instructions(frame.f_code):
+        for each in () if module_of(frame).startswith(CALLERS) else get_instructions(frame.f_code):
             line = (each.positions and each.positions.lineno) or 0
             if each.opname != "LOAD_CONST" or not isinstance(each.argval, str) or line <= raised_at:
                 continue
@@ -175,7 +133,7 @@ def _skipped_literals(error: BaseException, head: FrameType, statement: Any, *, 
 def _skips_steps(statement: Any, frame: FrameType, error: BaseException) -> bool:
     """Return False if the exception comes from the last statement of the `try`, and that does not use the context."""
     last = statement.body[-1]
-    if statement.orelse or hasattr(last, "body") or isinstance(last, ast.Return) or _head(error)[1] < last.lineno:
+    if statement.orelse or hasattr(last, "body") or isinstance(last, ast.Return) or head_of(error)[1] < last.lineno:
         return True
     used = [resolve(node, frame) for node in ast.walk(last) if isinstance(node, ast.Name)]
     called_frames = [called for called, _ in walk_tb(error.__traceback__) if called is not frame]
@@ -202,9 +160,9 @@ def _handling_block(frame: FrameType, raised_at: int) -> tuple[Any, ast.ExceptHa
 def _enclosing_blocks(innermost: FrameType, raised_at: int) -> Iterator[tuple[Any, FrameType]]:
     """Yield the `try` and `with` statements that the exception has yet to pass, from the inside out."""
     for frame, line in walk_stack(innermost):
-        if _module(frame).startswith(_CALLERS):
+        if module_of(frame).startswith(CALLERS):
             return
-        for node in () if _module(frame) == "contextlib." else _nodes_around(frame):
+        for node in () if module_of(frame) == "contextlib." else _nodes_around(frame):
             is_inside_handler = frame is innermost and node.lineno > raised_at
             if not is_inside_handler and (isinstance(node, _WITH) or _contains(node.body, line)):
                 yield node, frame
@@ -241,11 +199,11 @@ def _raised_by(handler: ast.ExceptHandler, frame: FrameType, error: BaseExceptio
         if not isinstance(node, ast.Raise):
             return None
         if node in handler.body or _is_in_block_of(line, node, handler):
-            return predict_raise(node.exc, frame, handler, error, is_certain=not earlier)
+            return predict_statement(node, frame, handler, error, is_certain=not earlier)
     nodes = _final_raises(handler.body)
     if not all(nodes):
         return None
-    finals = [predict_raise(node.exc, frame, handler, error, is_certain=len(exits) == 1) for node in nodes if node]
+    finals = [predict_statement(node, frame, handler, error, is_certain=len(exits) == 1) for node in nodes if node]
     retried = (each for each in finals if each is not None and not isinstance(each, Discard | Cancel | Snooze))
     return next(retried, None if None in finals else finals[0])
 
@@ -314,7 +272,3 @@ def _layouts(code: CodeType, asserts: set[int]) -> Iterator[frozenset[int]]:
 
 def _contains(block: list[Any], line: int) -> bool:
     return bool(block) and block[0].lineno <= line <= block[-1].end_lineno
-
-
-def _module(frame: FrameType) -> str:
-    return f"{frame.f_globals.get('__name__')}."

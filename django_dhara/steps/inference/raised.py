@@ -21,6 +21,21 @@ INCOMPLETE = "The arguments of this exception are not known until the cleanup st
 _HARMLESS = (float, int, len, max, min, repr, round, str, timedelta)
 
 
+def predict_statement(
+    node: ast.Raise, frame: FrameType, handler: ast.ExceptHandler, error: BaseException, *, is_certain: bool
+) -> BaseException | None:
+    """Like `predict_raise`, but if the statement's `from` hides the handled exception, so does the prediction."""
+    outgoing = predict_raise(node.exc, frame, handler, error, is_certain=is_certain)
+    if outgoing is None or node.cause is None or getattr(node.cause, "id", "") == handler.name:
+        return outgoing
+    stands_in = outgoing is error and getattr(node.exc, "id", "") != handler.name
+    if (stands_in and not isinstance(error, Retry | Snooze)) or vars(outgoing).get("__notes__") == [INCOMPLETE]:
+        outgoing = _incomplete(type(outgoing)) or _incomplete(Exception)  # both would show the hidden message
+    if outgoing is not None and (is_certain or outgoing is not error):
+        BaseException.__setattr__(outgoing, "__cause__", None)  # this also suppresses the context
+    return outgoing
+
+
 def predict_raise(
     raised: Any, frame: FrameType, handler: ast.ExceptHandler, error: BaseException, *, is_certain: bool
 ) -> BaseException | None:
@@ -113,11 +128,15 @@ def _create_in_part(
             return outgoing
         if not (is_running and issubclass(cls, Snooze)):  # its own block raises the real Snooze, with the right delay
             return error
+    return error if (incomplete := _incomplete(cls, *error.args)) is None else incomplete
+
+
+def _incomplete(cls: Any, *args: object) -> BaseException | None:
     with suppress(TypeError):  # some classes need arguments even for this
-        incomplete: BaseException = cls.__new__(cls, *error.args)
+        incomplete: BaseException = cls.__new__(cls, *args)
         vars(incomplete).setdefault("__notes__", [INCOMPLETE])  # `add_note()` fails for a frozen dataclass
         return incomplete
-    return error
+    return None
 
 
 def resolve(expression: ast.expr | None, frame: FrameType) -> Any:

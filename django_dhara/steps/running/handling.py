@@ -1,0 +1,96 @@
+"""Finds the exception that a function is handling when it asks for a step. This reads no source code."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import aclosing
+from dis import get_instructions
+from traceback import walk_stack, walk_tb
+from types import FrameType
+from typing import NamedTuple
+
+from django_dhara.encoding.exceptions import linked
+
+#: These packages call the task's function. Their handlers are not part of the task.
+CALLERS = (
+    "django_dhara.run.",
+    "django_dhara.steps.inference.",
+    "django_dhara.steps.running.",
+    "django_dhara.checkpoints.",
+    "asgiref.",
+    "asyncio.",
+    "threading.",
+)
+
+
+class Handling(NamedTuple):
+    """An exception that the function is handling. The fields from `may_continue` to `snoozes` are only inferred."""
+
+    error: BaseException
+    #: The exception with which the function will end, or None if it may recover.
+    outgoing: BaseException | None = None
+    #: Whether the exception may be raised again after the block that is handling it.
+    may_continue: bool = False
+    #: Whether the exception may have kept steps in the `try` block from running.
+    skips_steps: bool = True
+    #: Whether the `try` merely stands for an `if`, as in "get the row, or else create it".
+    is_condition: bool = False
+    #: For a condition, the name of the last step in its `except` block, if that step comes after this line.
+    last_step: str | None = None
+    #: Whether the `except` block ends the run with a `Snooze` of its own.
+    snoozes: bool = False
+    #: Whether the step must not raise `outgoing`: it is incomplete, or a block would take it for the step's failure.
+    hides_outgoing: bool = False
+    #: Returns the string literals, such as names of steps, in the code that the exception keeps from running.
+    find_skipped: Callable[[], Iterable[str]] = tuple
+    #: Whether the step is in `context.cleanup()` or `context.fallback()`.
+    is_declared: bool = False
+
+
+def handled_exception(latest: BaseException | None) -> BaseException | None:
+    """Like `sys.exception()`, but see through `contextlib`. `latest` is the exception of the most recent step."""
+    if latest is not None and is_held_back(latest):
+        return latest
+    if isinstance(error := sys.exception(), GeneratorExit):  # that of an asynchronous generator has no context
+        return linked(error, "__context__") or closed_for() or error
+    return error
+
+
+def is_held_back(error: BaseException) -> bool:
+    """Whether an `ExitStack` holds the exception back until it has called its other callbacks."""
+    frame = head_of(error)[0]
+    return frame is not None and module_of(frame) == "contextlib." and is_running(frame)
+
+
+def later_literals(error: BaseException) -> Iterator[str]:
+    """Yield the string constants, such as names of steps, below the lines that the exception has passed."""
+    for frame, raised_at in walk_tb(error.__traceback__):
+        for each in () if module_of(frame).startswith(CALLERS) else get_instructions(frame.f_code):
+            line = (each.positions and each.positions.lineno) or 0
+            if each.opname == "LOAD_CONST" and isinstance(each.argval, str) and line > raised_at:
+                yield each.argval
+
+
+def closed_for() -> BaseException | None:
+    """Return the exception because of which `aclosing()` is closing a generator, if any."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))  # noqa: SLF001
+    exits = (frame for frame in frames if frame.f_code is aclosing.__aexit__.__code__)
+    return next((frame.f_locals["exc_info"][1] for frame in exits), None)
+
+
+def is_running(frame: FrameType | None) -> bool:
+    return any(frame is running for running, _ in walk_stack(sys._getframe()))  # noqa: SLF001
+
+
+def head_of(error: BaseException) -> tuple[FrameType | None, int]:
+    """Return the outermost frame that an exception has reached, and the line at which it arrived there."""
+    if type(error) is ExceptionGroup and not error.message:  # `except*` has wrapped it
+        error = error.exceptions[0]
+    # asgiref raises the exception again on the thread that it calls, which adds a frame.
+    entries = (entry for entry in walk_tb(error.__traceback__) if not module_of(entry[0]).startswith("asgiref."))
+    return next(entries, (None, 0))
+
+
+def module_of(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}."
