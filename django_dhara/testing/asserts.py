@@ -64,14 +64,14 @@ def assert_enqueued(
     """
     __tracebackhide__ = True
     results = enqueued(task, backend=backend)
-    options = _expected_options(task, queue)
-    matches = [result for result in results if _matches(result, args, kwargs, options, may_be_partial=times == 0)]
+    wanted = _expected_options(task, queue)
+    matches = [result for result in results if _matches(result, args, kwargs, wanted, may_be_partial=times == 0)]
     if times == 0:
         _check_can_match(task, args, kwargs, results, backend)
     if not matches if times is None else len(matches) != times:
         expected = "at least once" if times is None else format_times(times)
         raise AssertionError(
-            f"{_format_expected(task, args, kwargs, options)} should have been enqueued {expected}, "
+            f"{_format_expected(task, args, kwargs, wanted)} should have been enqueued {expected}, "
             f"but was enqueued "
             f"{format_times(len(matches))}. {_format_enqueued(task, backend)}"
         )
@@ -95,11 +95,11 @@ def assert_not_enqueued(
     """
     __tracebackhide__ = True
     results = enqueued(task, backend=backend)
-    options = _expected_options(task, queue)
-    matches = [result for result in results if _matches(result, args, kwargs, options, may_be_partial=True)]
+    wanted = _expected_options(task, queue)
+    matches = [result for result in results if _matches(result, args, kwargs, wanted, may_be_partial=True)]
     _check_can_match(task, args, kwargs, results, backend)
     if matches:
-        subject = f"{_format_expected(task, args, kwargs, options)} should not" if task else "nothing should"
+        subject = f"{_format_expected(task, args, kwargs, wanted)} should not" if task else "nothing should"
         raise AssertionError(
             f"{subject} have been enqueued, but {len(matches)} matched. {_format_enqueued(task, backend)}"
         )
@@ -107,12 +107,12 @@ def assert_not_enqueued(
 
 def _expected_options(task: DjangoTask | str | None, queue: str | None) -> dict[str, Any]:
     """Return the queue and the priority that the assertion names, with `using()` or with `queue`."""
-    options = {}
+    wanted = {}
     if isinstance(task, DjangoTask) and (declared := registry.try_resolve(task.module_path)):  # type: ignore[misc]
         names = [name for name in ("queue_name", "priority") if getattr(task, name) != getattr(declared, name)]
         names_own_queue = task is not declared and task == declared
-        options = {name: getattr(task, name) for name in (["queue_name"] if names_own_queue else names)}
-    return options if queue is None else options | {"queue_name": queue}
+        wanted = {name: getattr(task, name) for name in (["queue_name"] if names_own_queue else names)}
+    return wanted if queue is None else wanted | {"queue_name": queue}
 
 
 def _check_can_match(
@@ -174,11 +174,11 @@ def _matches(
     result: TaskResult,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
-    options: dict[str, Any],
+    wanted: dict[str, Any],
     *,
     may_be_partial: bool,
 ) -> bool:
-    if any(getattr(result.task, name) != value for name, value in options.items()):
+    if any(getattr(result.task, name) != value for name, value in wanted.items()):
         return False
     if not args and not kwargs:
         return True
@@ -206,9 +206,9 @@ def _by_name(call: BoundArguments) -> dict[str, Any]:
     return arguments
 
 
-def _format_expected(task: DjangoTask | str | None, args: Any, kwargs: Any, options: dict[str, Any]) -> str:
-    priority = f" with priority {options['priority']}" if "priority" in options else ""
-    return format_call(_function_path(task), args, kwargs, options.get("queue_name")) + priority
+def _format_expected(task: DjangoTask | str | None, args: Any, kwargs: Any, wanted: dict[str, Any]) -> str:
+    priority = f" with priority {wanted['priority']}" if "priority" in wanted else ""
+    return format_call(_function_path(task), args, kwargs, wanted.get("queue_name")) + priority
 
 
 def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:

@@ -13,8 +13,8 @@ from django_dhara.steps.inference import unwinding
 from django_dhara.steps.running import step_failures
 from django_dhara.testing import make_context, run_all, simulate_cancel
 from tests.app.models import Book
-from tests.steps.test_failures import ALWAYS, Declined, Effects, last_error
 from tests.support.durable_runs import ascripted, bind, deploy, enqueue, fail, scripted, steps
+from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
 pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.fast]  # frames and asyncio differ between versions
 REFUNDED = ["ship!", "ship!", "refund"]

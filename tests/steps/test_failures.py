@@ -38,32 +38,10 @@ from tests.app.models import Book, Parcel
 from tests.app.tasks import add
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
+from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
 pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.fast]  # frames and asyncio differ between versions
-ALWAYS = 100
 REPLAY = pytest.mark.parametrize("replay", [False, True], ids=["plain", "replay"])
-
-
-class Declined(Exception):
-    def __init__(self, code=51, **attributes):
-        super().__init__(f"declined with {code}")
-        vars(self).update(code=code, **attributes)
-
-
-class Effects(list):
-    """The effects of a task. A try that has failed ends with an exclamation mark."""
-
-    def do(self, name, fails=0, error=Declined):
-        def function(*row):
-            if self.count(f"{name}!") < fails:
-                self.append(f"{name}!")
-                raise error()
-            self.append(name)
-
-        return function
-
-    def step(self, context, name, *arguments):
-        return context.step(name, self.do(name, *arguments))
 
 
 @pytest.fixture
@@ -76,11 +54,6 @@ def finish(body, function=runs.scripted, *, replay=False, **options):
     run_all(replay=replay, include_scheduled=True)
     result.refresh()
     return result
-
-
-def last_error(result):
-    assert result.state == "DEAD"
-    return result.errors[-1].traceback
 
 
 # -------------------------------------------------------------------------------------------------------- fallbacks
