@@ -58,6 +58,11 @@ def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_ma
     assert run_and_verify(seed, dhara_manual, replay=replay).startswith("dead")
 
 
+@pytest.mark.parametrize("replay", [False, True])
+def test_a_cleanup_may_begin_with_the_cleanup_for_another_exception(dhara_manual, new_defaults, replay):
+    run_and_verify(322, dhara_manual, replay=replay, form="declared")
+
+
 @pytest.mark.timeout(120 + times(10))
 @pytest.mark.parametrize("replay", [False, True])
 @pytest.mark.parametrize("form", PROGRAMS)

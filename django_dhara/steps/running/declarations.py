@@ -87,10 +87,10 @@ class Declarations:
     def find(self, error: BaseException | None) -> Handling | None:
         """Return what is declared for a step that starts while this exception is being handled.
 
-        The first step of a cleanup has to wait even if it is in the handler of another exception. A step on another
+        The first step of a cleanup has to wait even if it is in a fallback for another exception. A step on another
         thread or in another asyncio task may see no exception.
         """
-        waiting = [block for block in self._open if block.is_cleanup and not block.has_steps]
+        waiting = [block for block in reversed(self._open) if block.is_cleanup and not block.has_steps]
         matching = [block for block in reversed(self._open) if error is None or block.error is error]
         return next((block.as_handling() for block in waiting + matching), None)
 
