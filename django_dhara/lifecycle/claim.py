@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, FrequentStatement, array, compile_queryset, condition, number, text
-from django_dhara.encoding.payload import OPTIONS_KEY, SLOT_KEY
+from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
@@ -71,7 +71,7 @@ class Claim:
     confirms_start: bool = False
     #: The seconds from the claim to the task's expiry, if it has one.
     expires_in: float | None = None
-    #: Whether earlier runs have stored steps. This is only looked up for a task with an expiry or a schedule.
+    #: Whether earlier runs have stored steps. This is not looked up for a first run.
     has_steps: bool | None = None
 
     @property
@@ -350,8 +350,7 @@ _START_RUN = """
               {history},
               {is_last_loss}, {line}, {is_expired}, {is_paused}, {confirms_start},
               date_part('epoch', task.expires_at - statement_timestamp()),
-              CASE WHEN task.lease > 1 AND (task.expires_at IS NOT NULL OR task.metadata ? '{slot_key}')
-                   THEN EXISTS (SELECT FROM dhara_step WHERE task_id = task.id OFFSET 0) END
+              CASE WHEN task.lease > 1 THEN EXISTS (SELECT FROM dhara_step WHERE task_id = task.id OFFSET 0) END
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
@@ -413,7 +412,6 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, confirms_start: s
         is_last_loss=f"task.attempted_at IS NULL AND {_IS_LAST_LOSS}",
         confirms_start=confirms_start,
         times=times,
-        slot_key=SLOT_KEY,
         **columns,
     )
 

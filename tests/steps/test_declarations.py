@@ -5,6 +5,8 @@ from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_dhara import revive, send
 from django_dhara.errors import Discard, Snooze, StepError, TaskFailed, WaitTimeout
@@ -121,12 +123,13 @@ def test_a_cleanup_may_handle_many_failures(effects, no_source):
             effects.step(context, "ship", ALWAYS)
         finally:
             with context.cleanup():
-                for number in range(step_failures.MAX_REMEMBERED + 1):
-                    try:
-                        context.step(f"try {number}", fail)
-                    except ValueError:
-                        with context.fallback():
-                            context.step(f"note {number}", int)
+                try:
+                    context.step("restock", fail)
+                except ValueError:
+                    with context.fallback():
+                        for number in range(step_failures.MAX_REMEMBERED + 1):
+                            with suppress(ValueError):
+                                context.step(f"try {number}", fail)
                 effects.step(context, "refund")
 
     assert (len(finish(body).errors), effects) == (2, REFUNDED)
@@ -372,6 +375,12 @@ def test_a_replay_that_returns_early_is_dead(request):
     for result in old, new:
         deploy(result, lambda context: None), send(result, "go")
     assert (resume(old).state, resume(new).state) == ("COMPLETED", "DEAD")
+
+
+def test_the_retry_of_a_task_without_steps_does_not_look_for_any(new_defaults):
+    with CaptureQueriesContext(connection) as queries:
+        assert finish(lambda context: 1 / context.failures).state == "COMPLETED"
+    assert [query for query in queries if "dhara:step_read" in query["sql"]] == []
 
 
 # -------------------------------------------------------------------------------------------------------- from None

@@ -469,7 +469,7 @@ def test_a_deploy_that_renames_an_exception_stops_the_task_until_the_old_name_is
     Step.objects.update(types=Replace("types", Value(":Declined"), Value(":Refused")))
     pass_deadlines(), work()
     assert ("keep its old name as an alias" in outcome(result), effects) == (True, ["card!"])
-    monkeypatch.setitem(globals(), "Refused", Declined)
+    monkeypatch.setattr(f"{Declined.__module__}.Refused", Declined, raising=False)
     revive(result), work()
     assert (outcome(result), effects) == (None, ["card!", "remind"])
 

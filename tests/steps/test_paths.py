@@ -427,6 +427,7 @@ def test_a_connection_that_was_lost_does_not_fail_a_function_without_steps(stric
             return cursor.fetchone()[0]
 
     result = enqueue(body)
+    send(result, "unused")  # without any row among the steps, the run would not look for them
     assert (len(work()), outcome(result)) == (2, True)
 
 

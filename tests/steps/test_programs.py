@@ -69,6 +69,7 @@ def test_a_cleanup_may_begin_with_the_cleanup_for_another_exception(dhara_manual
 def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay, form, monkeypatch, request):
     """No replay may warn of another path either, so these programs do the same with STRICT_REPLAYS."""
     if form == "declared":
+        monkeypatch.setenv("DHARA_START_ONCE", "false")  # the model expects a task to go on after each interruption
         request.getfixturevalue("new_defaults")
         monkeypatch.delattr("django_dhara.steps.inference.unwinding.find_handling")
     endings, problems = Counter(), []

@@ -62,7 +62,8 @@ def may_have_skipped_steps(run: Run) -> bool:
     if run.task is None or not run.task.takes_context or run.claim.function in registry.internal:
         return False
     names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
-    return run.rules.strict_replays or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
+    is_checked = run.claim.has_steps is not False and run.rules.strict_replays
+    return is_checked or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
 
 
 def no_steps() -> Block[None]:
