@@ -29,7 +29,7 @@ from django_dhara.flows.operations import count_by_state
 from django_dhara.flows.tally import Tally, read_tally
 from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
-from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks import Call, Task, registry, scopes
 from django_dhara.tasks.after import to_after
 from django_dhara.tasks.options import check_queue
 
@@ -172,8 +172,8 @@ class QueueBackend(BaseTaskBackend):
         """Store an encoded message for a task; see `send`."""
         raise NotImplementedError
 
-    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
-        """Return the id of the newest task that has one of these function names and this idempotency key."""
+    def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
+        """Return the id of the newest task that has one of these function names and this key in this scope."""
         raise NotImplementedError
 
     def flow_of(self, member: TaskResult) -> Flow:
@@ -287,12 +287,14 @@ class DharaBackend(QueueBackend):
 
         return store_message(self.settings.database, task, name, value, types)
 
-    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
+    def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
         from django_dhara.models import Task as Row
 
-        rows = Row.objects.using(self.settings.database).filter(function__in=functions, idempotency_key=key)
+        keys = scopes.stored_forms(key, scope)
+        rows = Row.objects.using(self.settings.database).filter(function__in=functions, idempotency_key__in=keys)
         with sql.explain_setup_errors(self.settings.database):
-            return max(rows.values_list("id", flat=True), default=None)
+            found = list(rows.values_list("id", "idempotency_key", "metadata"))
+        return max((id_ for id_, stored, metadata in found if scopes.is_in(scope, stored, metadata)), default=None)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return count_by_state(self.settings.database, member)

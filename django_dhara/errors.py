@@ -9,6 +9,7 @@ DharaError
 │       └── ResultErased               ... or that was erased
 ├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
+│   └── KeyCanceled                    the idempotency key of a CANCELED task
 ├── IsolationError                     a conflict while enqueuing, at an isolation level above READ COMMITTED
 ├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
 ├── ShardError (ValueError)            calls that belong to no shard, or to different shards
@@ -49,6 +50,7 @@ __all__ = [
     "IdempotencyConflict",
     "InstanceMissing",
     "IsolationError",
+    "KeyCanceled",
     "LeaseLost",
     "NoFreeConnection",
     "NotCommitted",
@@ -124,6 +126,13 @@ class IdempotencyConflict(DharaError, ValueError):
     ) -> None:
         super().__init__(message)
         self.task_id, self.function, self.key, self.position = task_id, function, key, position
+
+
+class KeyCanceled(IdempotencyConflict):
+    """The task that has this idempotency key is CANCELED. Nothing was enqueued, and the transaction is still usable.
+
+    Use another key, or call `revive(error.task_id)`.
+    """
 
 
 class IsolationError(DharaError):

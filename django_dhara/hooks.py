@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone, translation
@@ -22,9 +22,17 @@ __all__ = ["Hook", "Locale"]
 class Hook:
     """The base class for hooks. Add the dotted path of your subclass to `HOOKS`. All threads share one instance."""
 
+    #: The name of an entry of `metadata()`, such as "tenant". Each of its values has its own idempotency keys and
+    #: unique tasks, and followers inherit the entry.
+    key_scope: str | None = None
+
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
         """Return extra metadata for a task that is being enqueued. This method is called in the caller's context."""
         return {}
+
+    def scope_of(self, metadata: Mapping[str, Any]) -> object:
+        """Return the value of the entry `key_scope`. Override this if some value means the same as a missing entry."""
+        return metadata.get(self.key_scope or "")
 
     def around_run(self, context: Context) -> AbstractContextManager[object]:
         """Return a context manager that wraps a run. Any exception that it raises counts as raised by the task."""
@@ -68,6 +76,8 @@ def load(path: str) -> Hook:
         raise ImproperlyConfigured(f"{path!r} in HOOKS cannot be imported: {error}.") from error
     if not (isinstance(hook_class, type) and issubclass(hook_class, Hook)):
         raise ImproperlyConfigured(f"{path!r} in HOOKS must be a subclass of django_dhara.hooks.Hook.")
+    if not isinstance(name := cast("object", hook_class.key_scope), str | None):
+        raise ImproperlyConfigured(f"{path}.key_scope must be the name of a metadata entry, not {name!r}.")
     return hook_class()
 
 

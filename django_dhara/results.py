@@ -28,6 +28,7 @@ from django_dhara.tasks import Task, celery_hints, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import copy_task as copy_task  # noqa: PLC0414 - released under this name
 from django_dhara.tasks.options import NoDelay
+from django_dhara.tasks.scopes import without_scope
 from django_dhara.tasks.static_types import R
 from django_dhara.telemetry import tracing
 
@@ -383,7 +384,10 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
     except Exception:
         task = missing_task(row.function)
     if isinstance(task, Task):
-        options |= {"metadata": tracing.without_carrier(row.metadata), "idempotency_key": row.idempotency_key}
+        options |= {
+            "metadata": tracing.without_carrier(row.metadata),
+            "idempotency_key": without_scope(row.idempotency_key),
+        }
         keep, erase, _ = rare_options.retention(row.metadata)
         options |= {"keep": keep, "erase": erase}
         options |= {"delay": NoDelay()}  # `run_after` already includes the delay

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django_dhara.access import redaction
 from django_dhara.access.kept_fields import find_converted_twice, keep_details
 from django_dhara.compat import InvalidTask
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.annotations import Annotation, annotations_of
 from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.encoding.from_json import convert_edited
@@ -25,7 +25,7 @@ from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import ArgumentsError, DharaError, PayloadError
-from django_dhara.tasks import Call, parameters
+from django_dhara.tasks import Call, parameters, positions
 from django_dhara.tasks.after import MARK
 from django_dhara.tasks.routing import OtherShardError
 
@@ -86,15 +86,18 @@ class StoredCall:
         function: the name under which the call is stored, which may be an alias of `task`.
         text: the payload.
         keeps_results: whether the results of other tasks count as arguments. Only the same task can keep them.
+        metadata: the task's metadata, which tells whether its positional arguments have moved.
 
     Raises:
         PayloadError: the payload is invalid.
     """
 
-    def __init__(self, task: Any, function: str, text: str, *, keeps_results: bool = False) -> None:
+    def __init__(
+        self, task: Any, function: str, text: str, *, keeps_results: bool = False, metadata: Any = None
+    ) -> None:
         self.encoded = encoded = payload.read(text)
         #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
-        self.unplaced = (unplaced := _find_unplaced(task, encoded)) or []
+        self.unplaced = (unplaced := _find_unplaced(task, encoded, rare_options.layout(metadata))) or []
         args = encoded.args if unplaced is None else []
         self.task, self.positional_count = task, len(args or self.unplaced)
         values, unmatched = _by_parameter(task, args, encoded.kwargs)
@@ -110,7 +113,7 @@ class StoredCall:
         #: The parameters that received the result of another task. A new call cannot refer to that result.
         self.results = [name for name in values if name not in self.arguments]
         #: The number of arguments for which the function no longer has a parameter.
-        self.unmatched = unmatched + len(encoded.args) - self.positional_count
+        self.unmatched = unmatched + max(len(encoded.args) - self.positional_count, 0)
 
     def to_call(self) -> Call:
         """Return the call, with the original types if they still fit."""
@@ -279,10 +282,12 @@ def _by_parameter(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[d
     return values, unmatched
 
 
-def _find_unplaced(task: Any, call: payload.Encoded) -> list[str] | None:
-    """Return the parameters that are left for too many positional arguments, or None if there are not too many."""
+def _find_unplaced(task: Any, call: payload.Encoded, layout: str | None = None) -> list[str] | None:
+    """Return the parameters that are left for positional arguments that have moved or are too many, or else None."""
     names, kinds = parameters.positional_names(task), {each.name: each.kind for each in parameters.parameters_of(task)}
     left = [*takewhile(lambda name: kinds[name] is Parameter.POSITIONAL_ONLY or name not in call.kwargs, names)]
+    if positions.describe_move(task, layout, len(call.args)):
+        return left + [name for name, kind in kinds.items() if kind is Parameter.VAR_POSITIONAL]
     takes_more = Parameter.VAR_POSITIONAL in kinds.values() and len(left) == len(names)
     return None if takes_more or len(call.args) <= len(left) else left
 

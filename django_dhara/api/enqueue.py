@@ -22,11 +22,19 @@ from django_dhara.encoding import payload
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.from_json import InvalidArguments, from_json
 from django_dhara.enqueue.rows import build_row
-from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge, ShardError
+from django_dhara.errors import (
+    ArgumentsError,
+    IdempotencyConflict,
+    KeyCanceled,
+    PayloadError,
+    PayloadTooLarge,
+    ShardError,
+)
 from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, Task, registry, routing, shards
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.celery_hints import is_celery_function
 
 _UPSTREAM_DELETED = "A task listed in `after` was deleted during this request."
 _NO_UPSTREAM = "There is no task {} to wait for. It may have been deleted, or you may not have permission to see it."
@@ -58,7 +66,7 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     _check_queues(task, caller)
     args, kwargs = _split_payload(item.payload)
     call = Call(task, args, kwargs)
-    if item.typed:
+    if is_typed(item.typed, task):
         call = convert_call(call, item.payload, previous)
     try:
         check_input(call, previous.args if previous else ())
@@ -67,6 +75,13 @@ def build_call(item: NewTask, caller: Caller, previous: payload.Encoded | None =
     if item.after is not None or item.when or computes_keys(task):
         check_call(call, item.payload)
     return call
+
+
+def is_typed(requested: bool | None, task: Task) -> bool:
+    """Return whether to convert a request's arguments. Celery's tasks ignore their annotations by default."""
+    if requested is not None:
+        return requested
+    return shards.any_backend_of(task).settings.api_typed and not is_celery_function(task.func)
 
 
 def on_backend(task: Task, alias: str | None) -> Task:
@@ -315,10 +330,15 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
     alias = backend_of(call.task).settings.database
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, error.task_id)
-        if row is not None and decision.allows(caller, row):
+        if row is not None and decision.allows(caller, row) and not isinstance(error, KeyCanceled):
             guesses.count_conflict(alias, row.id)
     if row is not None and not decision.allows(caller, row):
         return key_conflict_error("idempotency_key")
+    if isinstance(error, KeyCanceled):
+        detail = (
+            f"idempotency_key {error.key!r} of {error.function} belongs to {other_task}, which is CANCELED. Use "
+            f"another key, or run that task after all with POST /tasks/{error.task_id}/retry."
+        )
     payloads: dict[str, Any] = {}
     if row is not None and caller.has_access(VIEW_TASKS):
         raw_payload = plain_text(call.task, call.args, call.kwargs)

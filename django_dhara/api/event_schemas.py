@@ -18,7 +18,11 @@ class NewEvent(RequestBody):
     payload: dict[str, Any] = Field(
         default_factory=dict, description="The keyword arguments for the subscribers.", examples=[{"order_id": 42}]
     )
-    typed: bool = Field(False, description="Whether to convert the arguments to each subscriber's annotated types.")
+    typed: bool | None = Field(
+        None,
+        description="Whether to convert the arguments to each subscriber's annotated types. "
+        "The default is `API_TYPED`.",
+    )
     keep: Duration | None = Field(
         None,
         description="How long to keep this event and its arguments for future subscribers, in seconds or as a string "

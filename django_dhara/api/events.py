@@ -48,12 +48,13 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     )
     for subscriber in subscribers:
         decision.require(caller, subscriber.queue_name, forbidden_error)
-    calls = [_build_call(subscriber, item) for subscriber in subscribers]
+    is_typed = backend.settings.api_typed if item.typed is None else item.typed
+    calls = [_build_call(subscriber, item, is_typed=is_typed) for subscriber in subscribers]
     try:
         calls = [enqueue.route([call], "topic")[0] for call in calls]
         with _open_transactions(backend, [call.task for call in calls]):
             results = topics.write_event(
-                item.topic, calls, item.payload, alias=backend.alias, keep=keep, is_json=item.typed
+                item.topic, calls, item.payload, alias=backend.alias, keep=keep, is_json=is_typed
             )
             for result in results:
                 enqueue.check_duplicate(result, caller, "topic")
@@ -63,9 +64,9 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
 
-def _build_call(subscriber: Task, item: event_schemas.NewEvent) -> Call:
+def _build_call(subscriber: Task, item: event_schemas.NewEvent, *, is_typed: bool) -> Call:
     call = Call(subscriber, (), item.payload)
-    if item.typed:
+    if is_typed:
         try:
             call = enqueue.convert_call(call, {})
         except Problem as problem:

@@ -14,7 +14,7 @@ from django_dhara.api.problems import Problem
 from django_dhara.database import sql
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.rare_options import with_option_sql
-from django_dhara.tasks import Call, registry
+from django_dhara.tasks import Call, registry, scopes
 from django_dhara.tasks.backends import backend_of
 
 #: After this many conflicts, the API refuses a key whatever the arguments are.
@@ -24,9 +24,9 @@ _CONFLICTS = f"coalesce((metadata #>> ARRAY['{OPTIONS_KEY}', 'conflicts'])::int,
 _COUNT = f"""/* dhara:count_conflict */
 UPDATE dhara_task SET metadata = {with_option_sql("metadata", "conflicts", f"{_CONFLICTS} + 1")} WHERE id = %(id)s"""
 _OWNERS = f"""/* dhara:key_owners */
-SELECT position, queue, conflicts
+SELECT position, key, metadata, queue, conflicts
 FROM unnest(%(position)s::int[], %(function)s::text[], %(key)s::text[]) AS given(position, function, key), LATERAL (
-    SELECT queue, {_CONFLICTS} AS conflicts FROM dhara_task
+    SELECT metadata::text, queue, {_CONFLICTS} AS conflicts FROM dhara_task
     WHERE function = given.function AND idempotency_key = given.key OFFSET 0) AS task
 ORDER BY position"""
 
@@ -43,16 +43,21 @@ def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
         calls: calls with the same backend.
         field: the field of the key, with `{}` for the position of its call.
     """
-    keys = [
-        (position, name, key)
-        for position, call in enumerate(calls)
-        if (key := getattr(call.task, "idempotency_key", None))
-        for name in registry.names_of(call.task)
-    ]
-    if not (keys and (caller.queues or redaction.is_redacting())):
+    given = {position: key for position, call in enumerate(calls) if (key := getattr(call.task, "idempotency_key", ""))}
+    if not (given and (caller.queues or redaction.is_redacting())):
         return
+    options = backend_of(calls[0].task).settings
+    scope_at = {position: scopes.caller_scope(calls[position].task, options) for position in given}
+    keys = [
+        (position, name, stored_key)
+        for position, key in given.items()
+        for name in registry.names_of(calls[position].task)
+        for stored_key in scopes.stored_forms(key, scope_at[position])
+    ]
     parameters = dict(zip(("position", "function", "key"), map(list, zip(*keys, strict=True)), strict=True))
-    for position, queue, conflicts in sql.on(backend_of(calls[0].task).settings.database)(_OWNERS, parameters):
+    for position, stored_key, metadata, queue, conflicts in sql.on(options.database)(_OWNERS, parameters):
+        if not scopes.is_in(scope_at[position], stored_key, metadata):
+            continue
         decision.require(caller, queue, key_conflict_error(field.format(position)))
         if conflicts >= MAX_CONFLICTS and redaction.is_redacting():
             detail = "A task with this key exists, and the key was sent with other arguments too often."

@@ -61,7 +61,7 @@ def build(
         detail = "This contains the placeholder of a hidden value. Send the real value, or null to keep all arguments."
         raise Problem("invalid", detail, field="payload")
     previous = stored_payload if is_same_function and was_typed else None
-    return _build(name, item.model_copy(update={"typed": is_typed}), caller, previous, backend)
+    return _build(name, item.model_copy(update={"typed": is_typed or item.typed}), caller, previous, backend)
 
 
 def _read_stored(current: CurrentCall, item: schedule_schemas.NewSchedule) -> payload.Encoded | None:

@@ -68,8 +68,8 @@ class NewSchedule(RequestBody):
     )
     typed: bool | None = Field(
         None,
-        description="Whether to convert the arguments to the function's annotated types. By default, they are "
-        "converted only if the existing schedule has typed arguments.",
+        description="Whether to convert the arguments to the function's annotated types. By default, new arguments "
+        "are converted if `API_TYPED` is on, or if the existing schedule has typed arguments.",
     )
     cron: Text | None = Field(
         None,

@@ -121,7 +121,10 @@ class NewTask(RequestBody):
         "with no other keys.",
         examples=[{"order_id": 42}],
     )
-    typed: bool = Field(False, description="Whether to convert the arguments to the function's annotated types.")
+    typed: bool | None = Field(
+        None,
+        description="Whether to convert the arguments to the function's annotated types. The default is `API_TYPED`.",
+    )
     queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
         None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Highest runs first. Defaults to the function's priority."

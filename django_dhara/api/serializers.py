@@ -25,6 +25,7 @@ from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 from django_dhara.steps.explain import describe_wait
 from django_dhara.steps.waiting import waits_of
+from django_dhara.tasks.scopes import without_scope
 
 #: The task columns that can hold large values.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -53,7 +54,7 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
         "max_attempts": row.max_attempts,
         "retrying": is_queued and failed_runs > 0,
         "cancel_requested": is_running and row.cancel_requested_at is not None,
-        "idempotency_key": row.idempotency_key,
+        "idempotency_key": without_scope(row.idempotency_key),
         "error": row.error_class,
         "enqueued_at": row.enqueued_at,
         "run_at": row.run_at,

@@ -23,7 +23,8 @@ from django_dhara.errors import PayloadError, PayloadTooLarge
 from django_dhara.operate.tasks import Verb
 from django_dhara.states import StepKind
 from django_dhara.steps import messages, waiting
-from django_dhara.tasks import registry, shards
+from django_dhara.tasks import shards
+from django_dhara.tasks.calls import find_in_backend
 from django_dhara.telemetry import log_lines
 
 _TAG = "steps"
@@ -138,7 +139,7 @@ def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage)
     databases: dict[UUID, str] = {}
     for backend in map(scope.backend, aliases):
         with scope.time_limited_transaction(backend.settings.database):
-            if task_id := backend.find_by_key(registry.names_of(function), item.idempotency_key):
+            if task_id := find_in_backend(backend, function, item.idempotency_key):
                 databases[task_id] = backend.settings.database
     if not databases:
         raise not_found

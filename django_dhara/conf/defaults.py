@@ -51,6 +51,7 @@ RULES = (
     "declared_cleanup",
     "keep_dict_keys",
     "cancel_on_return",
+    "refuse_canceled_keys",
 )
 #: If a project sets one of these rules itself, that value also applies to waiting tasks, and tasks do not store it.
 APPLY_AT_ONCE = frozenset({"backoff_cap_seconds", "stop_last_attempt", "strict_replays"})

@@ -137,13 +137,15 @@ class Options:
     #: Make a task DEAD if its writes are rolled back because its function has left a transaction open.
     strict_transactions: bool = False
 
-    #: Let hooks give idempotency keys and unique tasks a scope, such as a tenant. Followers inherit that scope.
+    #: Give each tenant, or other [scope of a hook](../howto/hooks.md#keys-for-each-tenant), its own idempotency keys
+    #: and unique tasks. Followers inherit the scope.
     scoped_keys: bool = False
-    #: Raise an error if a CANCELED task has the idempotency key of a new call, instead of returning that task.
+    #: Raise `KeyCanceled` if a CANCELED task has the idempotency key of a new call, instead of returning that task.
     refuse_canceled_keys: bool = False
-    #: Keep the types of a dict's keys, or refuse the call. If this is off, the keys become strings.
+    #: Keep a dict's keys that are not strings in arguments, results, steps and messages, and refuse them in
+    #: checkpoints. If this is off, they become strings.
     keep_dict_keys: bool = False
-    #: The default of `typed` in requests to the HTTP API.
+    #: The HTTP API converts arguments to the function's annotated types, unless a request has `"typed": false`.
     api_typed: bool = False
 
     #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.

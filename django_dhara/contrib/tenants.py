@@ -26,9 +26,15 @@ KEY = "tenant_schema"
 class Tenant(Hook):
     """Runs each task in the schema of the tenant that was active when the task was enqueued."""
 
+    key_scope = KEY
+
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
         connection: Any = connections[utils.get_tenant_database_alias()]
         return {KEY: connection.schema_name}
+
+    def scope_of(self, metadata: Mapping[str, Any]) -> object:
+        schema = metadata.get(KEY)
+        return None if schema == utils.get_public_schema_name() else schema
 
     @contextmanager
     def around_run(self, context: Context) -> Iterator[None]:

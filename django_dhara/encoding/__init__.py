@@ -6,6 +6,7 @@ tracebacks.py    exceptions
 jsonb.py         which JSON values PostgreSQL refuses or changes
 typed.py         converts UUIDs, dataclasses and other types to plain JSON and a type note
 restore.py       rebuilds those values
+snapshots.py     copies the arguments of a call that is encoded later
 from_json.py     converts JSON from a request or a form to the annotated types
 json_reader.py   converts one such value according to its annotation
 spellings.py     parses single values, such as dates and primary keys

@@ -29,32 +29,38 @@ from django_dhara.states import STORED_AS_NULL, Completed
 
 
 def encode_call(
-    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, strict: bool = False
+    task: Any,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    max_bytes: int,
+    strict: bool = False,
+    keep_keys: bool = False,
 ) -> Encoded:
     """Encode the arguments of a call; see `payload.encode()` for the other parameters and the errors.
 
     Args:
         task: the task being called. Only classes in its annotations are allowed. If None, every class is allowed.
+        keep_keys: whether to keep the keys that are not strings, even in an argument that has only JSON's types.
     """
     try:
         encoded = payload.encode(args, kwargs, max_bytes=max_bytes, strict=strict)
     except PayloadError as error:
         first_error = error
     else:
-        if (
-            encoded.is_altered
-            and task
-            and any(typed.keeps_types(annotations_of(task)[key], value) for key, value in _join(args, kwargs).items())
+        if encoded.is_altered and any(
+            (task and typed.keeps_types(annotations_of(task)[key], value)) or (keep_keys and typed.key_note(value))
+            for key, value in _join(args, kwargs).items()
         ):
-            return _encode_typed(task, args, kwargs, max_bytes, strict) or encoded
+            return _encode_typed(task, args, kwargs, max_bytes, strict, keep_keys=keep_keys) or encoded
         return encoded
-    if typed_call := _encode_typed(task, args, kwargs, max_bytes, strict):
+    if typed_call := _encode_typed(task, args, kwargs, max_bytes, strict, keep_keys=keep_keys):
         return typed_call
     raise first_error
 
 
 def _encode_typed(
-    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], max_bytes: int, strict: bool
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], max_bytes: int, strict: bool, *, keep_keys: bool
 ) -> Encoded | None:
     """Encode a call with its type notes. Return None if all arguments follow the rules for JSON values."""
     walk, annotations = Walk(max_bytes, strict=strict), task and annotations_of(task)
@@ -65,14 +71,17 @@ def _encode_typed(
 
     original = _join(args, kwargs)
     converted = {argument: pair for argument, value in original.items() if (pair := convert(argument, value))}
-    if not converted:
+    if not (converted or keep_keys):
         return None
     plain = original | {argument: value for argument, (value, _) in converted.items()}
     encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
     notes = {argument: note for argument, (_, note) in converted.items() if note}
+    received = _join(encoded.args, encoded.kwargs) | {argument: original[argument] for argument in notes}
+    for argument, value in original.items():
+        if keep_keys and argument not in converted and (note := typed.key_note(value)):
+            notes[argument], received[argument] = note, restore(received[argument], note, ANY_CLASS, load=False)
     if not notes:  # the only converted values were enum choices, which are passed as plain values
         return encoded
-    received = _join(encoded.args, encoded.kwargs) | {argument: original[argument] for argument in notes}
     types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
     return with_types(replace(encoded, values=_split(received, len(args))), Types(*types), max_bytes)
 
@@ -125,7 +134,7 @@ def restore_call_if_possible(
     return args, kwargs
 
 
-def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Completed:
+def encode_return_value(task: Any, value: object, *, max_bytes: int, keep_keys: bool = False) -> Completed:
     """Return the outcome of a function that returned `value`. Like `payload.storable_result()`, this never raises."""
     text, warning = payload.storable_result(value, max_bytes=max_bytes)
     as_json = Completed(text, warning)
@@ -137,13 +146,32 @@ def encode_return_value(task: Any, value: object, *, max_bytes: int) -> Complete
             value, annotation, "result", Walk(max_bytes)
         )
         if not converted:
-            return as_json
+            return _with_key_note(as_json, value, max_bytes) if keep_keys and "{" in text else as_json
         plain, note = converted
         note_text = note and payload.encode_value(note, "result", max_bytes=max_bytes)
     except BaseException as error:  # noqa: BLE001 - reading the value may run user code
         return Completed("null", payload.not_stored_warning(error)) if text == "null" else as_json
     outcome = Completed(*payload.storable_result(plain, max_bytes=max_bytes))
     return (outcome if is_dropped else as_json) if outcome.reason else replace(outcome, type_note=note_text)
+
+
+def _with_key_note(outcome: Completed, value: object, max_bytes: int) -> Completed:
+    try:
+        note = typed.key_note(value)
+        return replace(outcome, type_note=note and payload.encode_value(note, "result", max_bytes=max_bytes))
+    except PayloadError as error:
+        return Completed("null", payload.not_stored_warning(error))
+
+
+def encode_checkpoint(value: object, *, max_bytes: int, keep_keys: bool) -> str:
+    """Encode a checkpoint. It has no type note, so `keep_keys` refuses the keys that would become strings."""
+    text = payload.encode_value(value, "checkpoint", max_bytes=max_bytes)
+    if keep_keys and typed.key_note(value):
+        raise PayloadError(
+            "checkpoint: a dict has a key that is not a string, and the next run would get it as one; "
+            "use str(key), or a list of pairs"
+        )
+    return text
 
 
 @dataclass(frozen=True, slots=True)

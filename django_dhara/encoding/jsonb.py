@@ -28,6 +28,7 @@ from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 __all__ = [
     "MAX_DEPTH",
     "MAX_DIGITS",
+    "SCALARS",
     "UNSTORABLE_CHARACTERS",
     "Refused",
     "Walk",
@@ -36,6 +37,7 @@ __all__ = [
     "expand_floats",
     "fitting",
     "key_path",
+    "key_text",
     "normalise_leaf",
     "normalised",
     "scalar",
@@ -49,6 +51,8 @@ MAX_DEPTH = 200
 
 #: The maximum number of digits in an integer. By default Python refuses to parse longer ones (CVE-2020-10735).
 MAX_DIGITS = sys.int_info.default_max_str_digits
+
+SCALARS = frozenset({str, int, float, bool, type(None)})
 
 _encode = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
 _EXPONENT = re.compile(r"e\+\d+(?:[,\]}]|$)")
@@ -223,6 +227,11 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
         plain = _encode(None if plain is None else key)
     walk.charge(len(plain))
     return plain
+
+
+def key_text(key: object) -> str:
+    """Return the text under which a valid key is stored."""
+    return _key(key, Walk(sys.maxsize, mend=True), 1)
 
 
 def _describe_collision(value: Mapping[Any, Any], walk: Walk, depth: int) -> str:

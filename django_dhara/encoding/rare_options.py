@@ -34,6 +34,8 @@ RULES = "rules"
 NEXT_SLOT_IN = "next_slot_in"
 #: The marks of the tasks that one `chain()` or `batch()` has created; see `flows/groups.py`.
 GROUP, GROUP_ENDS = "group", "group_ends"
+#: The metadata key that holds the function's parameters at the time of the call; see `tasks/positions.py`.
+LAYOUT = "layout"
 #: The errors from reading an option. Another program may have written the row.
 _MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 
@@ -98,6 +100,12 @@ def replace_key(metadata: str | None) -> bytes | None:
         return bytes.fromhex(json.loads(metadata)[OPTIONS_KEY][REPLACE_KEY])
     except _MALFORMED:
         return None
+
+
+def layout(metadata: Any) -> str | None:
+    """Return the stored layout of the function's parameters from a row's metadata, parsed or as JSON text."""
+    value = _get(_parse_if_it_has(metadata, LAYOUT), LAYOUT)
+    return value if isinstance(value, str) else None
 
 
 def result_type(metadata: Any) -> Any:

@@ -312,6 +312,7 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "decimal": Decimal,
     "float": float,
     "bytes": b64decode,
+    "utf8": str.encode,
     "path": Path,
 }
 _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {

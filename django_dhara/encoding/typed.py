@@ -10,6 +10,7 @@ original type and is stored next to the value. `restore.py` uses it to rebuild t
     ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
     ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
     ["json", note]                         a key that is not text, and is stored as JSON text
+    "utf8"                                 a key of the type bytes that is stored as text
     ["enum", class, note]                  the plain value is the member's value
     ["member", class]                      the plain value is the name of an enum member whose value cannot be stored
     ["dataclass", class, {field: note}]    also "namedtuple"
@@ -48,7 +49,7 @@ from django.utils.functional import LazyObject
 
 from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, is_named_tuple
-from django_dhara.encoding.jsonb import Refused, Walk, class_name, key_path, normalise_leaf
+from django_dhara.encoding.jsonb import SCALARS, Refused, Walk, class_name, key_path, key_text, normalise_leaf
 from django_dhara.errors import PayloadError, PayloadTypeError
 
 Note: TypeAlias = Any
@@ -81,6 +82,28 @@ def convert(value: object, annotation: Annotation, root: str, walk: Walk, *, alw
     except Exception as error:  # reading the attributes of an object can run user code
         raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
     return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation, value))) else None
+
+
+def key_note(value: Any) -> Note:
+    """Return the note that restores the keys of a value that `jsonb.py` has accepted, or None if all are strings.
+
+    Unlike `convert()`, this leaves the stored value as it is, so hashes do not depend on whether keys are kept.
+    """
+    cls = type(value)
+    if cls in SCALARS or issubclass(cls, (str, bytes)):
+        return None
+    if issubclass(cls, Mapping):
+        notes, key_notes = [*map(key_note, value.values())], [*map(_note_of_key, value)]
+        if not (any(notes) or any(key_notes)):
+            return None
+        names = [*map(key_text, value)]
+        return ["dict", *(_shortest(dict(zip(names, each, strict=True))) for each in (notes, key_notes))]
+    notes = [*map(key_note, value)] if issubclass(cls, Sequence) else []
+    return ["list", *(notes[:1] if _are_equal(notes) else notes)] if any(notes) else None
+
+
+def _note_of_key(key: object) -> Note:
+    return None if isinstance(key, str) else "utf8" if isinstance(key, bytes) else ["json", None]
 
 
 def to_plain(value: Any) -> Any:

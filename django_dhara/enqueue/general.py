@@ -28,6 +28,7 @@ from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, private
+from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.rows import build_row, build_rows
 from django_dhara.errors import IdempotencyConflict, PayloadError
 from django_dhara.flows.link_tasks import cover_groups, link_new_tasks
@@ -110,6 +111,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
     Raises:
         InvalidTask, ArgumentsError, PayloadError: a call is invalid; no SQL has run.
         IdempotencyConflict: the key is in use with different arguments; no calls are enqueued.
+        KeyCanceled: the task with the key is CANCELED; no calls are enqueued.
         IsolationError: the transaction is stricter than READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
@@ -143,6 +145,7 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
         return
     with explain_isolation_errors(), transaction.atomic(using=connection.alias):
         new_rows = rows_to_insert(connection.alias, rows)
+        _warn_of_unique_duplicates(backend, rows)
         if new_rows:
             _insert_rows(connection, backend, new_rows)
             extend_new_expiries(sql.on(connection.alias), rows)
@@ -154,6 +157,12 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # a duplicate of another call in this bulk enqueue
             row.result = copy_as_duplicate(_build_result(backend, first[row.twin_key]))
+
+
+def _warn_of_unique_duplicates(backend: DharaBackend, rows: list[Row]) -> None:
+    for row in rows:
+        if row.result is not None:
+            duplicates.warn_if_dropped(row, row.result, row.twin_metadata, backend.settings)
 
 
 def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
@@ -179,7 +188,7 @@ def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> Id
     [other, *_] = [
         row
         for row in rows
-        if (row.function, row.key) == (conflicting_row.function, conflicting_row.key)
+        if (row.function, row.stored_key) == (conflicting_row.function, conflicting_row.stored_key)
         and row.hash != conflicting_row.hash
     ]
     return IdempotencyConflict(
@@ -243,7 +252,7 @@ class _ExistingTaskPruned(Exception):
 def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     # Always insert keys in sorted order. Otherwise two bulk enqueues with keys in common could deadlock.
     has_keys = any(row.key is not None for row in rows)
-    ordered_rows = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if has_keys else rows
+    ordered_rows = sorted(rows, key=lambda row: (row.function, row.stored_key) if row.key else ()) if has_keys else rows
     if len(ordered_rows) <= CHUNK and not has_keys:
         _insert(connection, backend, ordered_rows)
         return
@@ -276,7 +285,7 @@ def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows:
 def _insert(
     connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
 ) -> None:
-    missing = rows
+    missing = _without_earlier_keys(connection, backend, rows)
     while missing:
         _insert_new_rows(connection, backend, missing, now)
         # The remaining rows were skipped because their idempotency keys are already in use. Read the existing tasks in
@@ -286,10 +295,22 @@ def _insert(
         skipped_rows = [row for row in missing if row.enqueued_at is None]
         if not skipped_rows:
             return
-        _read_existing_tasks(connection, skipped_rows)
+        _read_existing_tasks(connection, backend, skipped_rows)
         missing = [row for row in skipped_rows if row.result is None]
         if missing and len(rows) > 1:
             raise _ExistingTaskPruned
+
+
+def _without_earlier_keys(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> list[Row]:
+    """Leave out the duplicates that the unique index cannot see: those of tasks from before a rename or a scope."""
+    uncertain_rows = [row for row in rows if row.key and (row.scope or getattr(row.task, "aliases", None))]
+    if not uncertain_rows:
+        return rows
+    for row in rows:  # a bulk enqueue may have started over
+        row.enqueued_at = row.result = None
+    with sql.explain_setup_errors(connection.alias):
+        _read_existing_tasks(connection, backend, uncertain_rows)
+    return [row for row in rows if row.result is None]
 
 
 def _insert_new_rows(
@@ -320,19 +341,22 @@ def _differ_only_in_payload(rows: list[Row]) -> bool:
     )
 
 
-def _read_existing_tasks(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
+def _read_existing_tasks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     keys = defaultdict(list)
     for row in rows:
-        keys[row.function].append(row.key)
+        for function, key in duplicates.places_of(row):
+            keys[function].append(key)
     condition = reduce(
         or_, (Q(function=path, idempotency_key__in=function_keys) for path, function_keys in keys.items())
     )
     with explain_isolation_errors():
-        rows_and_results = list(read_results(TaskRow.objects.using(connection.alias).filter(condition)))
-    existing = {(row.function, row.idempotency_key): (row, result) for row, result in rows_and_results}
+        result_of = dict(read_results(TaskRow.objects.using(connection.alias).filter(condition)))
+    existing = {(task.function, task.idempotency_key): task for task in result_of}
     for row in rows:
-        if (row.function, row.key) in existing:
-            row.result = as_duplicate(row, *existing[row.function, row.key])
+        if owner := duplicates.find_owner(row, existing.get):
+            row.result = as_duplicate(row, owner, result_of[owner])
+            duplicates.refuse_if_canceled(row, owner, row.result, backend.settings)
+            duplicates.warn_if_dropped(row, row.result, owner.metadata, backend.settings)
 
 
 def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:

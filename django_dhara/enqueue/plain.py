@@ -29,6 +29,7 @@ from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.options import NoDelay, get_max_attempts
+from django_dhara.tasks.positions import plain_metadata
 from django_dhara.tasks.shards import new_task_id
 from django_dhara.telemetry import counters, tracing
 
@@ -52,7 +53,14 @@ def enqueue_plain(
     backend.validate_task(task)
     bind_arguments(task, args, kwargs)
     try:
-        encoded = encode_call(task, args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
+        encoded = encode_call(
+            task,
+            args,
+            kwargs,
+            max_bytes=options.max_payload_bytes,
+            strict=options.strict_json,
+            keep_keys=options.keep_dict_keys,
+        )
     except PayloadError:  # the arguments may include results of other tasks, which `general.py` handles
         return None
     if encoded.types:
@@ -60,6 +68,7 @@ def enqueue_plain(
             return None
         check_instances(encoded.types, backend.alias)
     id_, function, connection = new_task_id(backend.alias), task.module_path, connections[options.database]
+    rules = options.rules
     values = {
         "id": id_,
         "backend": backend.alias,
@@ -70,7 +79,7 @@ def enqueue_plain(
         "payload": encoded.text,
         "max_attempts": get_max_attempts(task, options),
         "timeout": task.timeout,
-        "metadata": with_rules(None, options.rules),
+        "metadata": plain_metadata(task.func, task.takes_context, rules) if args else with_rules(None, rules),
     }
     warn_if_other_transaction(connection)
     try:

@@ -24,6 +24,7 @@ from django_dhara.encoding.payload import Encoded
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import PayloadError
 from django_dhara.results import missing_task
+from django_dhara.tasks.scopes import Scope, active_scope
 from django_dhara.telemetry import log_lines
 
 
@@ -31,8 +32,8 @@ def add(
     encoded: Encoded, topic: str, arguments: Mapping[str, Any], subscriber: DjangoTask | None, options: Options
 ) -> Encoded:
     """Return the encoded arguments of an event with their details, if there are any."""
-    noted = encoded.types.kwargs if encoded.types else {}
-    altered = arguments.keys() - noted.keys() if encoded.is_altered else ()
+    names = arguments if encoded.is_altered else ()
+    altered = [name for name in names if not typed.convert(arguments[name], ANY_CLASS, name, Walk(2**31))]
     exact = {name: typed.convert(arguments[name], ANY_CLASS, name, Walk(2**31), always=True) for name in altered}
     metadata = {}
     for path in options.hooks:
@@ -46,6 +47,12 @@ def add(
 
 def read(payload: Any, part: str) -> dict[str, Any]:
     return dict(json.loads(payload.get(private.KEY, "{}")).get(part, {}))
+
+
+def scope_of(payload: Any, options: Options) -> Scope | None:
+    """Return the scope in which an event was published."""
+    given = read(payload, "hooks").values()
+    return active_scope({name: value for entries in given for name, value in (entries or {}).items()}, options)
 
 
 def exact_arguments(payload: Any, subscriber: DjangoTask) -> dict[str, Any]:

@@ -212,7 +212,7 @@ def write_event(
     database = backend.settings.database
     text, max_bytes = None, backend.settings.max_payload_bytes
     if keep or not calls:  # in other cases, only the subscribers' tasks store the arguments
-        encoded = encode_call(None, (), arguments, max_bytes=max_bytes)
+        encoded = encode_call(None, (), arguments, max_bytes=max_bytes, keep_keys=backend.settings.keep_dict_keys)
         encoded = with_types(encoded, _CONVERT_BY_ANNOTATIONS, max_bytes) if is_json else encoded
         text = details.add(encoded, topic, arguments, calls[0].task if calls else None, backend.settings).text
     with transaction.atomic(using=database):
@@ -336,7 +336,8 @@ def _skip_replaced(events: list[Event], subscriber: Task, database: str) -> list
         stored, context = payload.read(json.dumps(event.payload)), [None] * subscriber.takes_context
         types = stored.types and payload.Types(context, stored.types.kwargs)
         with suppress(TypeError):  # the function no longer accepts these arguments
-            return unique.key(subscriber.module_path, subscriber.func, context, stored.kwargs, types=types)
+            key = unique.key(subscriber.module_path, subscriber.func, context, stored.kwargs, types=types)
+            return key, details.scope_of(event.payload, shards.any_backend_of(subscriber).settings)
         return event.pk
 
     first = events[0]

@@ -27,6 +27,7 @@ from django_dhara.lifecycle.suspicion import (
     suspicion_level_sql,
 )
 from django_dhara.models import MIN_PRIORITY, PAUSED, Task
+from django_dhara.tasks import registry
 
 
 @dataclass(slots=True)
@@ -215,6 +216,7 @@ def _build_parameters(
         "queues": array(list(dict.fromkeys(selection.queues))),  # a queue listed twice would get a double share
         "exclude": array(selection.exclude),
         "unknown": array(list(unknown)),
+        "renames": registry.renames_as_json(),
         "limit": limit,
         "lowest": MIN_PRIORITY,
         "suspects": min(suspects, limit),
@@ -389,12 +391,14 @@ _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JO
 
 #: Expired and paused tasks are claimed like any others. If they were left in the queue, every later claim would have to
 #: scan past them. Instead of starting such a task, the worker cancels it (if expired) or puts it on hold (if paused).
+#: A pause applies to all names of a function.
 MUST_NOT_START = {
     "confirms_start": CONFIRMS_START,
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
-    "is_paused": f"""task.function = ANY (ARRAY(
-        SELECT name FROM dhara_override WHERE backend = %(backend)s AND is_function AND {PAUSED}))""",
+    "is_paused": f"""coalesce(%(renames)s::jsonb ->> task.function, task.function) = ANY (ARRAY(
+        SELECT coalesce(%(renames)s::jsonb ->> name, name) FROM dhara_override
+        WHERE backend = %(backend)s AND is_function AND {PAUSED}))""",
 }
 
 

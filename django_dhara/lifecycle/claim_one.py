@@ -15,6 +15,7 @@ from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, QueueSelection, start_run_sql
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
 from django_dhara.lifecycle.suspicion import REPEATED
+from django_dhara.tasks import registry
 
 #: `coalesce` hides the conditions from the planner, which might otherwise use the index of ready tasks instead of
 #: the primary key.
@@ -44,6 +45,7 @@ def claim_one(
         "queues": array(wanted.queues),
         "exclude": array(wanted.exclude),
         "unknown": array(list(unknown)),
+        "renames": registry.renames_as_json(),
         "worker": terms.worker,
         "lease": terms.lease_seconds,
         "max_lost": terms.max_lost,

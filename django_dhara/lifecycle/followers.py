@@ -13,12 +13,15 @@ from functools import cache, lru_cache
 from typing import Any
 from uuid import UUID
 
+from django.core.exceptions import ImproperlyConfigured
+
 from django_dhara.conf import Options
 from django_dhara.database.sql import array
 from django_dhara.encoding.payload import Encoded, encode_metadata
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import column_parameters, insert_from_sql, unnest_arguments_sql
-from django_dhara.tasks import Task, registry
+from django_dhara.tasks import Task, registry, scopes
+from django_dhara.tasks.definition import copy_task
 from django_dhara.tasks.rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
 from django_dhara.tasks.shards import any_backend_of, is_sharded
 
@@ -31,10 +34,15 @@ _NEW_ID = """encode(set_bit(set_bit(overlay(
         PLACING substring(int8send((extract(epoch FROM statement_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
     ), 52, 1), 53, 1), 'hex')::uuid"""
 
-#: The follower's columns that are computed separately for each ended task.
+#: The follower's columns that are computed separately for each ended task. `inherits` names the entries of the
+#: metadata that form the scope.
 _PER_ENDED_TASK = {
     "id": _NEW_ID,
     "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
+    "metadata": """CASE WHEN follower.inherits IS NULL THEN follower.metadata ELSE (
+        SELECT coalesce(jsonb_object_agg(name, task.metadata -> name) || coalesce(follower.metadata, '{{}}'),
+                        follower.metadata)
+        FROM jsonb_array_elements_text(follower.inherits) AS name WHERE task.metadata ? name) END""",
 }
 _COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
 
@@ -45,8 +53,9 @@ _FOLLOWERS = f"""
     SELECT coalesce(nullif(follower.backend, ''), task.backend) AS backend, task.id AS parent,
            {_COLUMNS}
     FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ANY (ARRAY[ended.id])
-    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {unnest_arguments_sql("follower_")})
-         AS follower(followed, state, backend, {", ".join(NewTask._fields)})
+    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], %(inherits)s::text[]::jsonb[],
+                {unnest_arguments_sql("follower_")})
+         AS follower(followed, state, backend, inherits, {", ".join(NewTask._fields)})
     ON follower.followed = task.function AND follower.state = ended.state
 """
 
@@ -105,15 +114,24 @@ def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, 
         "followed": array([item.path for item in subscriptions]),
         "at": array([item.state for item in subscriptions]),
         "follower_backend": array([item.backend for item in subscriptions]),
+        "inherits": array([_inherited_names(item.options) for item in subscriptions]),
         **column_parameters([new_task(follower_row(item.follower)) for item in subscriptions], "follower_"),
     }
 
 
-def follower_row(follower: Task, ended: UUID | None = None) -> Row:
-    """Build the row of an `@on` task (a follower) that is triggered by the task `ended`."""
-    task = without_options(follower, ignored_options(follower))
+def _inherited_names(options: Options) -> str | None:
+    with suppress(ImproperlyConfigured):  # a check and each run report a broken hook; tasks must still be able to end
+        return json.dumps(names) if (names := scopes.entry_names(options)) else None
+    return None
+
+
+def follower_row(follower: Task, ended: UUID | None = None, metadata: str | None = None) -> Row:
+    """Build the row of an `@on` task (a follower) that is triggered by the task `ended`, which has `metadata`."""
+    task, options = without_options(follower, ignored_options(follower)), any_backend_of(follower).settings
+    if metadata and (inherited := scopes.scope_entries(metadata, options)):
+        task = copy_task(task, metadata={**inherited, **(getattr(task, "metadata", None) or {})})
     text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
-    return RowBuilder(task, any_backend_of(follower).settings, has_caller=False).build(Encoded([], {}, text))
+    return RowBuilder(task, options, has_caller=False).build(Encoded([], {}, text))
 
 
 def ignored_options(follower: Task) -> list[str]:

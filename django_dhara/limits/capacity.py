@@ -25,6 +25,7 @@ from django_dhara.limits.holders import (
 from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
 from django_dhara.models import PAUSED
+from django_dhara.tasks import registry
 
 #: If a rate has no `burst`, its bucket holds this many seconds' worth of tokens. This keeps the bucket from overflowing
 #: and losing tokens when a worker claims slightly late.
@@ -44,7 +45,7 @@ OVERRIDES = f"""
     SELECT coalesce(json_agg(json_build_array(is_function, name, value, number, {PAUSED},
                                               extract(epoch FROM paused_until), reason) ORDER BY id), '[]')::text
     FROM (SELECT false, split_part(key, E'\\t', 1), split_part(key, E'\\t', 2) FROM unnest(%(asked)s::text[]) AS key
-          UNION ALL SELECT true, %(function)s, '') AS asked(is_function, name, value)
+          UNION ALL SELECT true, unnest(%(function_names)s::text[]), '') AS asked(is_function, name, value)
     CROSS JOIN LATERAL (
         SELECT id, number, paused_at, paused_until, reason FROM dhara_override
         WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
@@ -182,6 +183,7 @@ class Capacities(dict[str, KeyCapacity]):
         self._query_parameters = {
             "backend": backend,
             "function": function,
+            "function_names": array(registry.all_names(function)),
             "asked": array([*{*names, *names.values()}]),
         }
         self._last_scan = last_scan or LastScan()
@@ -225,7 +227,7 @@ class Capacities(dict[str, KeyCapacity]):
         for is_function, name, value, number, is_paused, until, reason in json.loads(self._overrides):
             pause = Pause((until or inf) - self._now, reason) if is_paused else None
             if is_function:
-                self.pause = pause
+                self.pause = pause or self.pause
             else:
                 numbers[make_limit_key(name, value)], pauses[make_limit_key(name, value)] = number, pause
         return numbers, pauses

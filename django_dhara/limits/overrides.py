@@ -12,6 +12,7 @@ from django_dhara.durations import to_timedelta
 from django_dhara.encoding.payload import check_text
 from django_dhara.limits.claim_planner import waiting_lanes
 from django_dhara.models import PAUSED
+from django_dhara.tasks import registry
 from django_dhara.tasks.backends import wake_at_commit
 from django_dhara.tasks.options import MAX_DELAY
 
@@ -86,7 +87,9 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | floa
 
 def resume(subject: Subject) -> bool:
     """Resume a limit, key or function. Returns False if it was not paused."""
-    return _write(subject, _RESUME)
+    names = registry.all_names(subject.name) if subject.is_function else [subject.name]
+    resumed = [name for name in names if _write(subject._replace(name=name), _RESUME)]
+    return bool(resumed)
 
 
 def _write(subject: Subject, statement: str, **parameters: object) -> bool:

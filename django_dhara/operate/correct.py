@@ -32,7 +32,7 @@ from django_dhara.models import Link, Task, UniqueKey
 from django_dhara.operate import tasks
 from django_dhara.states import REVIVABLE
 from django_dhara.steps import path
-from django_dhara.tasks import Call, celery_hints, parameters, registry, routing
+from django_dhara.tasks import Call, celery_hints, parameters, registry, routing, scopes
 from django_dhara.tasks.after import MARK
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.definition import copy_task
@@ -67,7 +67,7 @@ def lock_task(database: str, task_id: UUID, finished_at: datetime | None = None)
     if (task := registry.find(row.function)) is None:
         raise UnknownFunction(f"{row.function} is not among the tasks that this process has imported.")
     try:
-        stored = StoredCall(task, row.function, row.text, keeps_results=True)
+        stored = StoredCall(task, row.function, row.text, keeps_results=True, metadata=row.metadata)
     except PayloadError:
         stored = StoredCall(task, row.function, rare_options.ERASED_PAYLOAD)
     if task.module_path in (*registry.internal, *celery_hints.BUILT_IN_TASKS) or payload.followed(stored.encoded.text):
@@ -122,8 +122,10 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
         is_required = parameter.default is OMITTED and parameter.kind not in parameters.VARIADIC
         if is_required and values.get(parameter.name, OMITTED) is OMITTED:
             raise InvalidEdit(_("The task has no value for this parameter. Give it one."), parameter.name)
-    call = Call(copy_task(stored.task, backend=alias), *arrange(stored.task, values, stored.positional_count))
-    row = build_row(get_dhara_backend(alias), call, has_caller=False)
+    backend = get_dhara_backend(alias)
+    task = copy_task(stored.task, backend=alias, metadata=scopes.scope_entries(locked.row.metadata, backend.settings))
+    call = Call(task, *arrange(stored.task, values, stored.positional_count))
+    row = build_row(backend, call, has_caller=False)
     if row.inputs:
         raise InvalidEdit("A correction cannot make a task wait for another result. Pass that result's value.")
     routing.check_same_shard(stored.to_call(), call)
@@ -147,13 +149,15 @@ def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], b
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(rare_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[rare_options.REPLACE_KEY] = new_row.twin_key.hex()
-    had_objects = options.pop(rare_options.OBJECTS, None)
-    if names := list_objects(new_row.encoded):
-        options[rare_options.OBJECTS] = names
+    derived = {
+        rare_options.OBJECTS: list_objects(new_row.encoded),
+        rare_options.LAYOUT: rare_options.layout(new_row.metadata),
+    }
+    options = {name: value for name, value in (options | derived).items() if value or name not in derived}
     values |= {path.KEY: {str(row.pk): note}} if note else {}
     text = (private.add(new_row.encoded, compact(values)) if values else new_row.encoded).text
     columns: dict[str, Any] = {"payload": Cast(Value(text), JSONField()), "line": new_row.line}
-    if options or had_objects:
+    if options or payload.OPTIONS_KEY in metadata:
         columns["metadata"] = {**metadata, payload.OPTIONS_KEY: options}
     _release_results(database, row.pk, new_row.encoded.text)
     if changed:  # a new call with the old arguments must not count as a duplicate of this task

@@ -113,7 +113,10 @@ def prune_batch(execute: Execute, section: Section, *, limit: int, since: float 
 
 #: The options that are removed when a task is erased. Removing `erase` also takes the task out of the index's "erase"
 #: section.
-_ERASED_OPTIONS = f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY},{rare_options.OBJECTS}"
+_ERASED_OPTIONS = (
+    f"{rare_options.ERASE},{rare_options.RESULT_TYPE},{rare_options.REPLACE_KEY},{rare_options.OBJECTS},"
+    f"{rare_options.LAYOUT}"
+)
 _KEEPS_ARGUMENTS = f"""((
     starts_with(function, '{private.MAIL_TASKS}') AND metadata -> '{private.KEEPS_ARGUMENTS}' = 'true') IS TRUE)"""
 #: Erases the data of tasks. This includes the payload hash, from which short arguments could be guessed, and error

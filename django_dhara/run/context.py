@@ -16,7 +16,7 @@ from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding import payload, rare_options
-from django_dhara.encoding.calls import restore_call_if_possible
+from django_dhara.encoding.calls import encode_checkpoint, restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import cutoff, interrupts
@@ -147,11 +147,12 @@ class Context(TaskContext, StepMethods):
         In an `async def` function use `await context.asave_checkpoint(value)`.
 
         Raises:
-            PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
+            PayloadError: the value is not JSON, has a key that is not a string, or exceeds MAX_RESULT_BYTES.
             LeaseLost: this run has lost its lease, and another run may now own the task. The function should stop.
                 Committing the transaction can also raise this exception.
         """
-        text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
+        rules = self._run.rules
+        text = encode_checkpoint(value, max_bytes=rules.max_result_bytes, keep_keys=rules.keep_dict_keys)
         self._store_checkpoint(text)
         interrupts.raise_if_due()
 

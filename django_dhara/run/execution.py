@@ -29,6 +29,7 @@ from django_dhara.compat import task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import direct, probe, sql
 from django_dhara.encoding import calls, payload, rare_options
+from django_dhara.encoding.jsonb import SCALARS
 from django_dhara.encoding.ordered import keeps_order
 from django_dhara.encoding.tracebacks import TRACEBACK
 from django_dhara.errors import (
@@ -77,7 +78,7 @@ from django_dhara.states import (
 )
 from django_dhara.steps import path
 from django_dhara.steps.running.step_methods import may_have_skipped_steps, steps_of
-from django_dhara.tasks import Task, registry
+from django_dhara.tasks import Task, positions, registry
 from django_dhara.telemetry import log_lines, tracing
 
 if TYPE_CHECKING:
@@ -151,6 +152,8 @@ def admit(run: Run) -> Outcome | None:
         return CalledOff(EXPIRED)
     if claim.failures and deadlines.is_expired_retry(run):
         return _outcome_of_error(run, Discard("The task expired while it was waiting for a retry."))
+    if run.args and claim.metadata and task and not claim.is_paused:
+        positions.refuse_moved(task, claim.metadata, len(run.args))
     if isinstance(task, Task) and task.limits and not keys.has_all_limit_keys(claim.line, task.limits):
         return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or "", types=run.types))
     return HandedBack(line="") if claim.is_paused else None
@@ -391,7 +394,8 @@ def complete(run: Run, value: Any) -> Outcome:
         return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
         value.close()
-    outcome = calls.encode_return_value(run.task, value, max_bytes=run.options.max_result_bytes)
+    keep_keys = type(value) not in SCALARS and run.rules.keep_dict_keys
+    outcome = calls.encode_return_value(run.task, value, max_bytes=run.options.max_result_bytes, keep_keys=keep_keys)
     if warning := outcome.warning:
         log_fields = {"task_id": run.claim.id, "function": run.claim.function}
         log_lines.RESULT_CHANGED.log_throttled((run.claim.function, warning), change=warning, **log_fields)

@@ -12,7 +12,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara import conf
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.sql import Execute, array
 from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, rare_options
@@ -26,6 +27,7 @@ from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.rows import one_time_options
+from django_dhara.tasks.shards import expand
 
 if TYPE_CHECKING:
     from django_dhara import models
@@ -74,7 +76,7 @@ def build_definition(
         name,
         source,
         call.task.module_path,
-        encode_call(call.task, call.args, call.kwargs, max_bytes=max_bytes).text,
+        _encode_arguments(call, max_bytes),
         json.dumps(_overridden_options(call.task), sort_keys=True),
         recurrence.line,
         None if interval is None else interval.total_seconds(),
@@ -85,6 +87,15 @@ def build_definition(
         recurrence.overlaps,
         recurrence.jitter.total_seconds(),
     )
+
+
+def _encode_arguments(call: Call, max_bytes: int) -> str:
+    encoded = encode_call(call.task, call.args, call.kwargs, max_bytes=max_bytes)
+    if encoded.is_altered:
+        backend = task_backends[expand(call.task.backend)[0]]  # in a system check, its options may be invalid
+        keep_keys = conf.read_with_fallbacks(backend.alias, backend.options).keep_dict_keys
+        encoded = encode_call(call.task, call.args, call.kwargs, max_bytes=max_bytes, keep_keys=keep_keys)
+    return encoded.text
 
 
 #: The task options that a schedule can store. Each is also the name of an attribute of the task.

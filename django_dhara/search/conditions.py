@@ -36,6 +36,7 @@ from django_dhara.search.times import parse_moment
 from django_dhara.states import QUEUED, RESOLVED, State
 from django_dhara.steps.waiting import CURRENT_WAIT
 from django_dhara.tasks import parameters
+from django_dhara.tasks.scopes import SEPARATOR
 
 #: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
@@ -195,6 +196,14 @@ def _match_fingerprint(value: language.Value) -> Q:
     return _match_name("error_fingerprint", value, plain, pattern=f"^({RESOLVED})?{{}}")
 
 
+def _match_key(value: language.Value) -> Q:
+    """Return a filter for an idempotency key in any scope."""
+    key = Func(F("idempotency_key"), Value(SEPARATOR), 1, function="split_part", output_field=TextField())
+    is_pattern = "*" in value.text and not value.exact
+    matches = Regex(key, f"^{_to_regex(value.text)}$") if is_pattern else Exact(key, value.text)
+    return Q(matches, idempotency_key__isnull=False)
+
+
 def _match_column(column: str, value: language.Value) -> Q:
     return _match_name(column, value, plain=Q((column, value.text)))
 
@@ -208,7 +217,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     "function": _match_function,
     "error": _match_error,
     "fingerprint": _match_fingerprint,
-    "key": partial(_match_column, "idempotency_key"),
+    "key": _match_key,
     "priority": lambda value: _match_number(F("priority"), value.text),
     "attempts": lambda value: _match_number(ATTEMPTS, value.text),
     "id": lambda value: _match_id_prefix("id", value.text),

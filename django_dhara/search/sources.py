@@ -11,6 +11,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Literal
 from uuid import UUID
 
+from django.db.models import Q
+
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
@@ -19,6 +21,7 @@ from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range
 from django_dhara.search.language import TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
+from django_dhara.tasks.scopes import AFTER_SCOPES, SEPARATOR
 
 #: The maximum number of rows in a source that is read in full instead of one window at a time.
 MAX_SMALL_SOURCE_ROWS = 50_000
@@ -111,9 +114,10 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
     functions = [function for [function] in sql.on(alias)(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})]
     if len(functions) > MAX_FUNCTIONS:
         return None
-    tasks_with_key = tasks.filter(
-        idempotency_key__isnull=False, function__in=functions, idempotency_key__in=key_terms[0].texts
-    )
+    in_any_scope = Q(function__in=functions, idempotency_key__in=key_terms[0].texts)
+    for key in key_terms[0].texts:
+        in_any_scope |= Q(function__in=functions, idempotency_key__range=(key + SEPARATOR, key + AFTER_SCOPES))
+    tasks_with_key = tasks.filter(in_any_scope, idempotency_key__isnull=False)
     return Source((tasks_with_key,), gathered=True)
 
 

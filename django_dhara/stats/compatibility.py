@@ -31,14 +31,14 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.conf import Options, read_with_fallbacks
 from django_dhara.database import sql
-from django_dhara.encoding import payload, private
+from django_dhara.encoding import payload, private, rare_options
 from django_dhara.encoding.annotations import annotations_of
 from django_dhara.encoding.restore import BATCH, RowKey, restore
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
 from django_dhara.models.tasks import AWAITING, IN_LINE, SUSPECTED, WAITING
 from django_dhara.stats.current import find_migration_problem
-from django_dhara.tasks import registry
+from django_dhara.tasks import positions, registry
 from django_dhara.tasks.arguments import value_checks
 
 #: The budgets of the second and the third pass. A call costs 1, and 1 more for each `BYTES_PER_COST` of its payload.
@@ -101,6 +101,8 @@ class _Source(NamedTuple):
     condition: str
     #: Selects those of `names` that still need their rows. A task that has started may have deleted them itself.
     still_waits: str
+    #: The parameters that the function had when it was called; see `tasks/positions.py`.
+    layout: str = "NULL::text"
 
 
 #: Running tasks are included, since a retry or a replay will use the new code. Each state has its own partial index.
@@ -108,6 +110,7 @@ _STATES = f"{WAITING} OR {SUSPECTED} OR state = 'RUNNING' OR {AWAITING} OR {IN_L
 _TASKS = _Source(
     "task", "id::text", "uuid_hash(id)", f"cancel_requested_at IS NULL AND ({_STATES})",
     "id = ANY (%(names)s::text[]::uuid[]) AND state IN ('PENDING', 'HELD')",
+    f"metadata -> '{payload.OPTIONS_KEY}' ->> '{rare_options.LAYOUT}'",
 )  # fmt: skip
 #: A worker that has the function of a schedule in code replaces the stored arguments when it starts.
 _SCHEDULES = _Source(
@@ -154,8 +157,8 @@ WHERE backend <> ALL (%(aliases)s::text[]) GROUP BY 1, 2 ORDER BY 1, 2"""
 #: The sample of a function consists of one in `shapes` calls. One in `values` is returned whole if the third pass needs
 #: it. The hash makes the sample the same each time.
 _SHAPES = f"""/* dhara:compare_shapes */
-SELECT function, count(*), min(name), positional, keywords, follows, text FROM (
-    SELECT function, {{name}} COLLATE "C" AS name, payload ->> 'ended' <> %(typed)s AS follows,
+SELECT function, count(*), min(name), positional, keywords, follows, layout, text FROM (
+    SELECT function, {{name}} COLLATE "C" AS name, payload ->> 'ended' <> %(typed)s AS follows, {{layout}} AS layout,
            CASE WHEN is_valid THEN jsonb_array_length(payload -> 'args') END AS positional,
            CASE WHEN is_valid THEN jsonb_path_query_array(payload -> 'kwargs', '$.keyvalue().key')::text END
                AS keywords,
@@ -167,7 +170,8 @@ SELECT function, count(*), min(name), positional, keywords, follows, text FROM (
                   AS is_valid) AS form
     WHERE backend = %(backend)s AND {{condition}} AND {{hash}} %% shapes = 0 {{limit}}
 ) AS call
-GROUP BY function, positional, keywords, follows, text, CASE WHEN text IS NOT NULL THEN name END ORDER BY 1, 2 DESC"""
+GROUP BY function, positional, keywords, follows, layout, text, CASE WHEN text IS NOT NULL THEN name END
+ORDER BY 1, 2 DESC"""
 
 
 class _Comparison:
@@ -236,8 +240,10 @@ class _Comparison:
         with ExitStack() as stack:
             for connection in connections.all():
                 stack.enter_context(connection.execute_wrapper(_refuse_query))
-            for function, count, name, positional, keywords, follows, text in groups:
-                if reason := _binding_error(self._tasks[function], positional, keywords, follows=bool(follows)):
+            for function, count, name, positional, keywords, follows, layout, text in groups:
+                task = self._tasks[function]
+                reason = _binding_error(task, positional, keywords, follows=bool(follows))
+                if reason := reason or positions.describe_move(task, layout, positional):
                     self._add("signature", function, reason, name, count)
                 elif text:
                     self._compare_values(function, name, text)

@@ -18,6 +18,7 @@ from django_dhara.models import PAUSED
 from django_dhara.stats import limits
 from django_dhara.stats.limit_backlog import Backlog, Depth, sum_depths
 from django_dhara.stats.limits import LimitsSummary, PauseInfo
+from django_dhara.tasks import registry
 
 #: Due tasks that no worker can claim are reported after this many seconds.
 UNCLAIMED_SECONDS = 60
@@ -90,7 +91,7 @@ def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iter
     names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
     rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
     keys = {make_limit_key(*row) for row in rows}
-    functions = {paused_function.function for paused_function in survey.paused_functions}
+    functions = {name for paused in survey.paused_functions for name in registry.all_names(paused.function)}
     for backlog in survey.backlogs:
         if backlog.is_queue_paused or backlog.lane.function in functions or keys & backlog.names:
             continue

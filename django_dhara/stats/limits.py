@@ -228,7 +228,8 @@ WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MA
 def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) -> list[PausedFunction]:
     functions = []
     for path, *pause in execute(_FUNCTIONS, {"backend": backend}):
-        waiting_depth = sum_depths(backlog.depth for backlog in lanes if backlog.lane.function == path)
+        names = registry.all_names(path)
+        waiting_depth = sum_depths(backlog.depth for backlog in lanes if backlog.lane.function in names)
         functions.append(PausedFunction(backend, path, PauseInfo(*pause), waiting_depth))
     return functions
 

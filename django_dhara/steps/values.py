@@ -30,7 +30,9 @@ GetAnnotation = Callable[[], Annotation]
 _UNCHANGING = frozenset({str, int, float, bool, type(None)})
 
 
-def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple[str, str | None]:
+def encode(
+    value: object, annotation: GetAnnotation, *, max_bytes: int, keep_keys: bool = False
+) -> tuple[str, str | None]:
     """Return a value and its type note as JSON text.
 
     Raises:
@@ -47,7 +49,8 @@ def encode(value: object, annotation: GetAnnotation, *, max_bytes: int) -> tuple
             raise
     else:
         if not walk.has_converted or not typed.keeps_types(annotation(), value):
-            return text, None
+            note = typed.key_note(value) if keep_keys and walk.has_converted else None
+            return text, payload.encode_value(note, "value", max_bytes=max_bytes) if note else None
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes)) or (value, None)
     plain, note = converted
     text = payload.encode_value(plain, "value", max_bytes=max_bytes)

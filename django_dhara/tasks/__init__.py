@@ -5,6 +5,8 @@ static_types.py  the types of `@task` and `@on` for mypy and pyright
 options.py       converts and checks the options of `@task` and `using()`
 arguments.py     checks the arguments of a call against the function
 parameters.py    the names and positions of the parameters of task functions
+positions.py     notices that a deploy has moved positional arguments
+scopes.py        the scope of keys, such as a tenant
 after.py         the value of `using(after=..., when=...)`
 calls.py         `enqueue_many()`
 rows.py          builds the row of a new task, however it is created

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -10,8 +10,9 @@ from uuid import UUID
 from django_dhara.compat import DjangoTask, TaskResultDoesNotExist
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding.payload import check_text
+from django_dhara.encoding.snapshots import snapshot
 from django_dhara.errors import ShardError
-from django_dhara.tasks import registry, shards
+from django_dhara.tasks import registry, scopes, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
@@ -61,12 +62,26 @@ def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | No
 
 def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
     """Return the calls as a list, or raise TypeError if an item is not a Call. `place` is used in the message."""
-    value: object = calls
-    items: list[Any] = list(value) if isinstance(value, Iterable) else [value]
+    items = collect_calls(calls)
     for call in items:
         if not isinstance(call, Call):
             raise TypeError(f"{place} takes calls created with task.bind(...), not {type(call).__name__}.")
     return items
+
+
+def collect_calls(calls: object) -> list[Any]:
+    """Return one or several calls as a list, without checking them."""
+    if isinstance(calls, Iterator):
+        return [*map(_with_own_arguments, calls)]
+    return list(calls) if isinstance(calls, Iterable) else [calls]
+
+
+def _with_own_arguments(call: object) -> object:
+    """Copy the arguments of a `Call(...)` before its generator goes on, as `bind()` does."""
+    if not isinstance(call, Call):
+        return call
+    args, kwargs = call.args and snapshot(call.args), call.kwargs and snapshot(call.kwargs)
+    return call if args is call.args and kwargs is call.kwargs else replace(call, args=args, kwargs=kwargs)
 
 
 def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
@@ -120,10 +135,19 @@ def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
     except ValueError:  # such a key cannot be stored
         return None
     backends = [backend_of(on_shard(task, shard)) for shard in shards.expand(task.backend)]
-    found = [(backend, id_) for backend in backends if (id_ := backend.find_by_key(registry.names_of(task), key))]
+    found = [(backend, id_) for backend in backends if (id_ := find_in_backend(backend, task, key))]
     if len({id_ for _, id_ in found}) > 1:
         raise ShardError(
             f"Tasks of {task.module_path} have the idempotency key {key!r} in several shards: "
             f"{', '.join(backend.alias for backend, _ in found)}. Name the shard with using(backend=...)."
         )
     return found[0] if found else None
+
+
+def find_in_backend(backend: DharaBackend, task: DjangoTask, key: str) -> UUID | None:
+    """Return the id of the function's task that has this idempotency key in the caller's scope."""
+    if scopes.SEPARATOR in key:  # it would name another scope
+        return None
+    names, scope = registry.names_of(task), scopes.caller_scope(task, backend.settings)
+    # A subclass may override the method without the parameter `scope`.
+    return backend.find_by_key(names, key, scope) if scope else backend.find_by_key(names, key)

@@ -139,3 +139,13 @@ def reject_celery_options(function: Callable[P, R]) -> Callable[P, R]:
         return function(*args, **kwargs)
 
     return call
+
+
+def is_celery_function(function: object) -> bool:
+    """Return whether the Celery layer has built this task function."""
+    return hasattr(function, "dhara_expected_errors")
+
+
+def has_celery_id(task: Any) -> bool:
+    """Return whether the task's idempotency key stands for a Celery id. Such an id has no scope."""
+    return (task.idempotency_key or "").startswith("celery:") and "celery" in (task.metadata or ())

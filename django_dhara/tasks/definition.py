@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.calls import encode_call
+from django_dhara.encoding.snapshots import snapshot
 from django_dhara.errors import ScheduleError
 from django_dhara.retry import Backoff
 from django_dhara.tasks import celery_hints, registry
@@ -66,7 +67,7 @@ class Task(DjangoTask, Generic[P, R]):
     atomic: bool = field(default=False, compare=False)
     #: A JSON object for your own use. It is available in the task's context and shown in the admin.
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
-    #: If this function already has a task with this key, even a finished one, `enqueue()` returns that task instead.
+    #: If this function already has a task with this key, even a completed one, `enqueue()` returns that task.
     idempotency_key: str | None = field(default=None, compare=False)
     #: The time between enqueuing and the earliest start, if `run_after` was relative. It is measured by the database's
     #: clock.
@@ -170,7 +171,7 @@ class Task(DjangoTask, Generic[P, R]):
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task instead of adding a new one. A finished task exists for at least
                 RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
-                differ. A UUID or an integer is stored as text.
+                differ. A UUID or an integer is stored as text. The key of a CANCELED task raises `KeyCanceled`.
             timeout, soft_timeout: seconds or a timedelta.
             unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
             after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.
@@ -219,10 +220,12 @@ class Task(DjangoTask, Generic[P, R]):
     def bind(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         """Combine this task with arguments for `enqueue_many`, which checks them.
 
+        Lists, dicts and the like are copied, so later changes to them do not affect the call.
+
         Args:
             args, kwargs: the function's arguments, without the context.
         """
-        return Call(self, args, kwargs)
+        return Call(self, args and snapshot(args), kwargs and snapshot(kwargs))
 
 
 def _apply_route(task: Task) -> None:

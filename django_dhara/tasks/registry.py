@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -66,6 +67,17 @@ def path_of(task: DjangoTask) -> str:
 def names_of(task: DjangoTask) -> list[str]:
     """Return all names under which this task may be stored in the database."""
     return [task.module_path, *getattr(task, "aliases", ())]
+
+
+def all_names(name: str) -> list[str]:
+    """Return this name, and the other names of the function that has it."""
+    task = find(name)
+    return [*dict.fromkeys([name, *(names_of(task) if task else ())])]
+
+
+def renames_as_json() -> str:
+    """Return a JSON object that maps each alias to the function's current name."""
+    return json.dumps(_aliases.copy()) if _aliases else "{}"
 
 
 def _check_names_are_free(task: Task) -> None:

@@ -19,9 +19,12 @@ from django_dhara.database.times import to_utc
 from django_dhara.encoding import objects, payload, rare_options
 from django_dhara.errors import add_note
 from django_dhara.states import State
+from django_dhara.tasks import positions, registry
 from django_dhara.tasks.after import MARK, After
+from django_dhara.tasks.celery_hints import has_celery_id
 from django_dhara.tasks.definition import Task
 from django_dhara.tasks.options import get_max_attempts
+from django_dhara.tasks.scopes import Scope, active_scope
 from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
@@ -59,6 +62,17 @@ class Row:
     enqueued_at: datetime | None = None
     committed: bool = False
     result: TaskResult | None = None
+    #: The scope of the idempotency key or the unique key, and the idempotency key as it is stored in that scope.
+    scope: Scope | None = None
+    scoped_key: str | None = None
+    #: The unique keys that an equal task would have from before a rename, or from before keys had scopes.
+    earlier_twin_keys: tuple[bytes, ...] = ()
+    #: The metadata that an equal task had before this call was merged into it.
+    twin_metadata: str | None = None
+
+    @property
+    def stored_key(self) -> str | None:
+        return self.scoped_key or self.key
 
     @property
     def queue(self) -> str:
@@ -85,7 +99,7 @@ class RowBuilder:
         PayloadError: the metadata cannot be stored.
     """
 
-    __slots__ = ("_fields", "_has_conditions", "_task")
+    __slots__ = ("_fields", "_has_conditions", "_rules", "_scope", "_task", "_with_layout")
 
     def __init__(
         self, task: DjangoTask, options: Options, *, has_caller: bool = True, own_metadata: dict[str, Any] | None = None
@@ -95,10 +109,15 @@ class RowBuilder:
             metadata = rare_options.merged(metadata, own_metadata)
         key, timeout, delay = None, None, None
         self._task, self._has_conditions = task, False
+        self._rules = options.rules
+        self._scope: Scope | None = None
+        self._with_layout: str | None = None
         if isinstance(task, Task):
             key, timeout = task.idempotency_key, task.timeout
             delay = task.delay.total_seconds() if task.delay else None
             self._has_conditions = bool(key or task.unique or task.after or task.when or task.limits or task.expires)
+            if options.hooks and (task.unique or (key and not has_celery_id(task))):
+                self._scope = active_scope(metadata, options)
         #: The values of the `Row` fields `function` through `delay_seconds`, which are the same for every call.
         self._fields = task.module_path, key, None, metadata, get_max_attempts(task, options), timeout, delay
 
@@ -115,15 +134,24 @@ class RowBuilder:
         """
         task = self._task
         row = Row(task, encoded, new_task_id(task.backend), *self._fields)
+        if encoded.args:
+            row.metadata = self._with_layout = self._with_layout or self._add_layout(row.metadata)
         if encoded.types and (names := objects.list_objects(encoded)):
             row.metadata = rare_options.with_options(row.metadata, {rare_options.OBJECTS: names})
         if self._has_conditions and isinstance(task, Task):
+            row.scope = self._scope
             _add_conditions(row, task, input_ids)
             if task.limits:
                 row.line = _compute_line(task, row) if line is None else line or None
         elif input_ids:
             _add_upstreams(row, input_ids)
         return row
+
+    def _add_layout(self, metadata: str | None) -> str | None:
+        function, takes_context = self._task.func, self._task.takes_context
+        if metadata == rare_options.with_rules(None, self._rules):
+            return positions.plain_metadata(function, takes_context, self._rules)
+        return positions.with_layout(metadata, function, takes_context)
 
 
 def _build_metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
@@ -141,6 +169,7 @@ def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
     row.expires = task.expires
     if row.key is not None:
         row.hash = payload.canonical_hash(row.encoded)
+        row.scoped_key = row.scope.add_to_key(row.key) if row.scope and row.scope.entries else None
     if task.unique:
         _add_unique_key(row, task.unique)
     if input_ids or task.after or task.when:
@@ -151,7 +180,11 @@ def _add_unique_key(row: Row, unique: Unique) -> None:
     encoded, context = row.encoded, [None] * row.task.takes_context
     types = encoded.types and payload.Types(context + encoded.types.args, encoded.types.kwargs)
     row.unique = unique
-    row.twin_key = unique.key(row.function, row.task.func, context + encoded.args, encoded.kwargs, types=types)
+    names = registry.names_of(row.task)
+    keys = [unique.key(name, row.task.func, context + encoded.args, encoded.kwargs, types=types) for name in names]
+    if row.scope and row.scope.entries:
+        keys = [*map(row.scope.add_to_unique_key, keys), *keys]
+    row.twin_key, row.earlier_twin_keys = keys[0], tuple(keys[1:])
     if unique.replace:
         row.metadata = rare_options.with_options(row.metadata, {rare_options.REPLACE_KEY: row.twin_key.hex()})
 
@@ -223,7 +256,7 @@ def new_task(row: Row) -> NewTask:
         row.delay_seconds,
         row.encoded.text,
         row.hash,
-        row.key,
+        row.scoped_key or row.key,
         row.max_attempts,
         row.timeout,
         row.metadata,

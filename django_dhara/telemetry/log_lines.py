@@ -519,6 +519,18 @@ SCHEDULE_REPLACED = _worker_event(
     WARNING,
     "Schedule %(schedule)s is declared in code and replaces the one created through the API",
 )
+KEY_OF_FAILED_TASK = _task_event(
+    "task.key_of_failed_task",
+    WARNING,
+    "A call of %(function)s added no task, because task %(task_id)s has its idempotency key and is %(state)s. Retry "
+    "that task, or use another key",
+)
+KEY_OF_OTHER_SCOPE = _task_event(
+    "task.key_of_other_scope",
+    WARNING,
+    "A call of %(function)s added no task, because it counts as a duplicate of task %(task_id)s of another tenant. "
+    "Turn on SCOPED_KEYS",
+)
 EVENT_WITHOUT_CONTEXT = _task_event(
     "event.without_context",
     WARNING,

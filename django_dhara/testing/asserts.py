@@ -182,7 +182,8 @@ def _matches(
         return False
     if not args and not kwargs:
         return True
-    encoded = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
+    options = Options(max_payload_bytes=50_000_000, keep_dict_keys=get_backend(result.backend).settings.keep_dict_keys)
+    encoded = inputs.encode(Call(result.task, args, kwargs), options)[0]
     context = (None,) if result.task.takes_context else ()
     calls = encoded.received, (result.args, result.kwargs)
     try:

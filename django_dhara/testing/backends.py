@@ -29,6 +29,7 @@ from django.utils.translation import gettext as _
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding.calls import encode_call
+from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
@@ -41,7 +42,7 @@ from django_dhara.lifecycle.followers import follower_row
 from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
-from django_dhara.tasks import Call, registry
+from django_dhara.tasks import Call, registry, scopes
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.routing import on_shard
 from django_dhara.testing import graph, memory_steps
@@ -164,7 +165,7 @@ class MemoryBackend(QueueBackend):
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             task = on_shard(follower, ended.backend)
             if isinstance(backend := task.get_backend(), MemoryBackend):
-                backend.keep([follower_row(task, ended.id)])
+                backend.keep([follower_row(task, ended.id, ended.metadata)])
         ended.is_followed = True
         erase_unneeded(_combined_memory().entries)
 
@@ -236,9 +237,10 @@ class MemoryBackend(QueueBackend):
             block.undo.callback(entry.steps.restore, memory_steps.StepTable(entry.steps))
             return memory_steps.store_message(entry, name, value, types)
 
-    def find_by_key(self, functions: Sequence[str], key: str) -> UUID | None:
-        entries = (self.memory.keyed(function, key) for function in functions)
-        return max((entry.id for entry in entries if entry), default=None)
+    def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
+        entries = (self.memory.keyed(name, stored) for name in functions for stored in scopes.stored_forms(key, scope))
+        ids = (each.id for each in entries if each and scopes.is_in(scope, each.claim.idempotency_key, each.metadata))
+        return max(ids, default=None)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
@@ -283,11 +285,13 @@ class MemoryBackend(QueueBackend):
 
     def _store_call(self, row: Row, block: _AtomicBlock) -> tuple[Entry, bool]:
         """Return the entry for a call, and whether it is new."""
-        keyed_entry = self.memory.keyed(row.function, row.key) if row.key is not None else None
-        if keyed_entry is not None:
-            as_duplicate(row, keyed_entry, keyed_entry.result)  # raises if the arguments differ
-            return keyed_entry, False
-        if row.unique is not None and (existing := self.memory.twin(row.twin_key, row.unique)) is not None:
+        if owner := duplicates.find_owner(row, lambda place: self.memory.keyed(*place)):
+            result = as_duplicate(row, owner, owner.result)  # raises if the arguments differ
+            duplicates.refuse_if_canceled(row, owner, result, self.settings)
+            duplicates.warn_if_dropped(row, result, owner.metadata, self.settings)
+            return owner, False
+        if row.unique is not None and (existing := self._find_twin(row, row.unique)) is not None:
+            duplicates.warn_if_dropped(row, existing.result, existing.metadata, self.settings)
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
                 _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)
@@ -297,6 +301,10 @@ class MemoryBackend(QueueBackend):
         block.entries.append(entry)
         block.undo.callback(self.memory.entries.remove, entry)
         return entry, True
+
+    def _find_twin(self, row: Row, unique: Unique) -> Entry | None:
+        twins = (self.memory.twin(key, unique, row.scope) for key in (row.twin_key, *row.earlier_twin_keys))
+        return next(filter(None, twins), None)
 
 
 class ManualBackend(MemoryBackend):
@@ -418,7 +426,7 @@ def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:
 
 def _copy_call_values(existing: Entry, source: Entry) -> None:
     """Copy the fields that can change when a duplicate call is merged into a waiting task."""
-    existing.args, existing.kwargs = source.args, source.kwargs
+    existing.args, existing.kwargs, existing.twin_key = source.args, source.kwargs, source.twin_key
     existing.run_at, existing.expires_at = source.run_at, source.expires_at
     claim = source.claim
     existing.claim = replace(existing.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
@@ -450,7 +458,8 @@ def _new_entry(alias: str, row: Row) -> Entry:
     values |= {"id": UUID(row.id), "function": row.function, "line": row.line}
     values |= {"queue": row.task.queue_name, "priority": row.task.priority}
     values |= {"payload": row.encoded.text, "max_attempts": row.max_attempts, "timeout": row.timeout, "waited": 0.0}
-    values |= {"idempotency_key": row.key, "metadata": row.metadata, "enqueued_at": now, "cancel_requested": False}
+    values |= {"idempotency_key": row.stored_key, "metadata": row.metadata}
+    values |= {"enqueued_at": now, "cancel_requested": False}
     run_at: datetime = row.task.run_after or now + timedelta(seconds=row.delay_seconds or 0)
     claim = Claim(**{**values, "run_at": run_at})
     entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.run.state import Run
     from django_dhara.tasks import Task
+    from django_dhara.tasks.scopes import Scope
     from django_dhara.unique import Unique
 
 
@@ -79,6 +80,7 @@ class Entry:
     #: `called` holds the tasks of each `context.run()`, by the name of the step.
     steps: StepTable = field(default_factory=StepTable, repr=False)
     called: dict[str, list[Entry]] = field(default_factory=dict, repr=False)
+    parent_id: UUID | None = field(default_factory=current_task.get)
 
     @property
     def wait(self) -> StoredStep | None:
@@ -106,6 +108,14 @@ class Entry:
     @property
     def text(self) -> str:
         return self.claim.payload
+
+    @property
+    def metadata(self) -> str | None:
+        return self.claim.metadata
+
+    @property
+    def enqueued_at(self) -> datetime:
+        return self.claim.enqueued_at
 
     @property
     def result(self) -> TaskResult:
@@ -173,13 +183,14 @@ class Memory:
         matches = (entry for entry in self.entries if (entry.claim.function, entry.claim.idempotency_key) == lookup)
         return next(matches, None)
 
-    def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
+    def twin(self, key: bytes | None, unique: Unique, scope: Scope | None = None) -> Entry | None:
         """Return the existing task that a new call with this unique key would be a duplicate of, or None."""
         for entry in self.entries:
             has_released_key = entry.claim.lease and unique.until == "started"
             is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
             is_active = entry.state not in FINAL and not has_released_key and not is_expired
-            if entry.twin_key == key and is_active and entry.id != current_task.get():
+            is_equal = entry.twin_key == key and (scope is None or scope.includes(entry.metadata))
+            if is_equal and is_active and entry.id != current_task.get():
                 return entry
         return None
 

@@ -55,11 +55,12 @@ def find_existing(
     execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
 ) -> dict[bytes, UUID]:
     """Return the existing tasks that these calls duplicate, by key. The other keys are reserved for new tasks."""
-    remaining_calls, existing_ids = {key: _choose_call(calls[key]) for key in sorted(calls)}, {}
+    existing_ids = _find_by_earlier_keys(execute, calls, new_task)
+    remaining_calls = {key: _choose_call(calls[key]) for key in sorted(calls.keys() - existing_ids.keys())}
     while remaining_calls:
         candidates = keys.find(execute, current_task.get(), [keys.lookup_key(row) for row in remaining_calls.values()])
         for key, candidate in sorted(candidates.items()):  # always lock in sorted order, to avoid deadlocks
-            if candidate.is_alive and _merge_into_existing(execute, candidate, calls[key], new_task):
+            if _merge_into_existing(execute, candidate, calls[key], new_task):
                 existing_ids[key] = candidate.task
                 del remaining_calls[key]
         assignments = [
@@ -70,13 +71,43 @@ def find_existing(
     return existing_ids
 
 
+def _find_by_earlier_keys(
+    execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask]
+) -> dict[bytes, UUID]:
+    """Like `find_existing()`, for tasks from before a rename or a scope. No new task gets one of their keys."""
+    rows = {key: _choose_call(equal_calls) for key, equal_calls in calls.items() if equal_calls[0].earlier_twin_keys}
+    lookups = {earlier: keys.lookup_key(row)[1] for row in rows.values() for earlier in row.earlier_twin_keys}
+    # Look without a lock first, because it would keep the task of another scope from starting.
+    candidates = keys.find(execute, current_task.get(), [*lookups.items()], lock=False) if lookups else {}
+    matches = {
+        earlier: key
+        for key, row in rows.items()
+        for earlier in row.earlier_twin_keys
+        if earlier in candidates and _is_duplicate(row, candidates[earlier])
+    }
+    locked = keys.find(execute, current_task.get(), [(each, lookups[each]) for each in matches]) if matches else {}
+    return {
+        matches[earlier]: candidate.task
+        for earlier, candidate in sorted(locked.items())
+        if _merge_into_existing(execute, candidate, calls[matches[earlier]], new_task)
+    }
+
+
+def _is_duplicate(row: Row, existing_task: keys.ExistingTask) -> bool:
+    return existing_task.is_alive and (row.scope is None or row.scope.includes(existing_task.metadata))
+
+
 def _merge_into_existing(
     execute: sql.Execute, existing_task: keys.ExistingTask, equal_calls: list[Row], new_task: Callable[[Row], NewTask]
 ) -> bool:
-    """Merge duplicate calls into a waiting task. Returns False if the task has started or ended in the meantime.
+    """Merge duplicate calls into a waiting task. Returns False if they are not, or no longer, its duplicates.
 
     A task that had already started is left unchanged.
     """
+    if not _is_duplicate(equal_calls[0], existing_task):
+        return False
+    for call in equal_calls:
+        call.twin_metadata = existing_task.metadata
     if not existing_task.is_waiting:
         return True
     if existing_task.expires and not keys.extend_expiry(execute, existing_task.task, [*map(new_task, equal_calls)]):

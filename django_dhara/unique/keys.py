@@ -44,6 +44,7 @@ class ExistingTask(NamedTuple):
     patience: float
     expires: bool = False
     started_at: datetime | None = None
+    metadata: str | None = None
 
 
 #: A task that was claimed but returned to the queue without running still counts as not started.
@@ -70,7 +71,7 @@ alive AS MATERIALIZED (
     ORDER BY task.id {{lock}}
 )
 SELECT known.key, known.task_id, alive.id IS NOT NULL, coalesce({_IS_WAITING}, false),
-       known.patience, task.expires_at IS NOT NULL, task.started_at
+       known.patience, task.expires_at IS NOT NULL, task.started_at, task.metadata::text
 FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS task ON task.id = known.task_id
 """
 

@@ -154,3 +154,15 @@ def test_an_error_does_not_quote_arguments_that_are_kept(api):
     schedules.set("nightly", cron("@daily"), untyped.bind(secret=DAY))
     Schedule.objects.update(function=ship.module_path)
     assert "do not match" in problem(put(api, payload=None), 400, "payload")["detail"]
+
+
+def test_with_the_new_defaults_schedules_and_events_are_converted_too(api, new_defaults, monkeypatch):
+    monkeypatch.setattr(topics, "_subscribers", {})
+    on("dated")(ship)
+    arguments = {"payload": {"day": "2026-5-1"}}
+    api.post("/events", {"topic": "dated", **arguments})
+    assert run_all()[0].kwargs == {"day": DAY}
+    schedule = {"type": ship.module_path, "cron": "0 3 * * *", **arguments}
+    assert api("PUT", "/schedules/daily", schedule | {"typed": False}).json()["typed"] is False
+    assert api("PUT", "/schedules/daily", schedule | {"payload": None}).json()["typed"] is False
+    assert api("PUT", "/schedules/daily", schedule).json()["typed"] is True

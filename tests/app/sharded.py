@@ -40,7 +40,7 @@ def work_limited(tenant):
     return record("work_limited")
 
 
-@task(unique=Unique())
+@task(unique=Unique("tenant"))
 def work_once(tenant=None):
     return record("work_once")
 

@@ -385,3 +385,11 @@ def test_each_shard_is_checked_with_its_database():
     a_task(backend="us", function="shop.tasks.gone")  # in the wrong database, so no worker will run it
     Task.objects.using("db_eu").update(function="shop.tasks.gone")
     assert (check("default", "db_us"), len(check("default", "db_eu"))) == ([], 1)
+
+
+def test_reports_positional_arguments_that_have_moved():
+    deploy(lambda account, amount: None).enqueue(7, 500)
+    deploy(lambda account, cents: None)
+    assert not check()
+    deploy(lambda account, fee=0, amount=0: None)
+    assert "would now go to" in str(check())

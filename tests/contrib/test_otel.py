@@ -222,7 +222,7 @@ def test_a_task_completes_even_if_its_metadata_is_not_an_object(db, spans, metad
 
 
 def test_without_a_tracer_nothing_is_stored(db):
-    result = tasks.add.enqueue(1)
+    result = tasks.add.enqueue(a=1)
     assert Task.objects.get(id=result.id).metadata is None
 
 

@@ -137,3 +137,24 @@ def test_tasks_of_different_tenants_share_a_connection(shop, max_age):
     notes = {schema: literal_eval(rows) for schema, rows in (line.split(" ", 1) for line in lines)}
     assert all({caller for caller, _, _ in notes[schema]} == {schema} for schema in SCHEMAS)
     assert {pid for _, pid, _ in notes["acme"]} & {pid for _, pid, _ in notes["globex"]}
+
+
+FOLLOWER = """
+from django_dhara import Unique, on
+
+keyed, unique = plain.using(idempotency_key="may"), plain.using(unique=Unique())
+
+@on(plain, "succeeded")
+def follower(result):
+    note(result.args[0], "follower")
+"""
+
+
+def test_each_tenant_has_its_own_keys_and_followers(shop):
+    shop.release("new", SETTINGS + 'DHARA = {"DEFAULTS": "1.1"}\n', TASKS + FOLLOWER, models=MODELS)
+    enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "tasks.keyed, tasks.unique")
+    shop.python("new", enqueue).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == [f"{schema} {[(schema, 'follower', 2), (schema, 'plain', 2)]}" for schema in SCHEMAS]

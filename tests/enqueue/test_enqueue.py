@@ -290,14 +290,15 @@ def test_a_call_becomes_a_row(db):
     assert (str(row.id), row.backend, row.function) == (result.id, "default", "tests.app.tasks.add")
     assert (row.queue, row.priority, row.max_attempts, row.timeout) == ("mail", 7, 3, 1.5)
     assert row.payload == {"args": [1], "kwargs": {"b": {"x": [1, 2]}}}
-    assert (row.metadata, row.idempotency_key, row.state, row.lease) == ({"a": [1]}, "k", State.PENDING, 0)
+    assert row.metadata == {"a": [1], "dhara.options": {"layout": "a,b"}}
+    assert (row.idempotency_key, row.state, row.lease) == ("k", State.PENDING, 0)
     assert (result.args, result.kwargs) == (row.payload["args"], row.payload["kwargs"])
     assert (result.enqueued_at, result.task.priority) == (row.enqueued_at, 7)
 
 
 def test_a_call_without_options_takes_those_of_the_backend(db, options):
     options(MAX_ATTEMPTS=9)
-    add.enqueue(1)
+    add.enqueue(a=1)
     row = Task.objects.get()
     assert (row.max_attempts, row.timeout, row.metadata, row.payload_hash) == (9, None, None, None)
 
@@ -577,10 +578,10 @@ def test_a_task_pruned_during_the_key_lookup_is_created_again(db, monkeypatch):
     first = keyed("k").enqueue(1)
     look = enqueue_module._read_existing_tasks
 
-    def too_late(connection, rows):
+    def too_late(*arguments):
         Task.objects.all().delete()
         monkeypatch.setattr(enqueue_module, "_read_existing_tasks", look)
-        look(connection, rows)
+        look(*arguments)
 
     monkeypatch.setattr(enqueue_module, "_read_existing_tasks", too_late)
     again = keyed("k").enqueue(1)

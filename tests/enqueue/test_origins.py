@@ -58,6 +58,13 @@ class Tenant(Hook):
         return {"tenant": 7}
 
 
+class NewTenant(Hook):
+    key_scope = "tenant"
+
+    def metadata(self, task):
+        return {"tenant": str(uuid4())}
+
+
 def backoff(error, result):
     return 1
 
@@ -135,6 +142,15 @@ OPTIONS = {
     "ROUTES priority": Option(SHARED["priority"][1], settings={"ROUTES": {"*.subject": {"priority": 7}}}),
     "HOOKS metadata": Option(
         newest(lambda row: (row.metadata or {}).get("tenant") == 7), settings={"HOOKS": [f"{__name__}.Tenant"]}
+    ),
+    **dict.fromkeys(
+        ("HOOKS key_scope", "HOOKS scope_of"),
+        Option(
+            lambda rows: len({(row.metadata or {}).get("tenant") for row in rows}) == 2,
+            task={"unique": Unique()},
+            settings={"HOOKS": [f"{__name__}.NewTenant"], "SCOPED_KEYS": True},
+            calls=2,
+        ),
     ),
 }
 
@@ -395,7 +411,8 @@ no_caller = manual_says("howto/hooks.md", "Tasks from schedules, imported tasks 
 ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time", "after", "when")
 
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
-OF_SCHEDULES |= {"HOOKS metadata": no_caller}
+WITHOUT_HOOKS = {name: no_caller for name in OPTIONS if name.startswith("HOOKS")}
+OF_SCHEDULES |= WITHOUT_HOOKS
 OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {"@task unique": warned, "HOOKS metadata": no_caller}
 NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "keep", "erase", "unique", "metadata", "run_after")
 
@@ -424,7 +441,7 @@ EXCEPTIONS = {
     },
     "import": {
         **dict.fromkeys(("@task unique", "using unique"), ignored(lambda: "not merged" in " ".join(RUN["report"]))),
-        "HOOKS metadata": no_caller,
+        **WITHOUT_HOOKS,
         **dict.fromkeys(("using after", "using when"), None),  # no importer sets these options
     },
     "action": {"using idempotency_key": refused(ImproperlyConfigured)},

@@ -65,7 +65,7 @@ def look_then_insert(monkeypatch):
     look, insert = enqueue_module._read_existing_tasks, enqueue_module._insert_new_rows
 
     def _insert_new_rows(connection, backend, rows, now):
-        look(connection, rows)
+        look(connection, backend, rows)
         if free := [row for row in rows if row.result is None]:
             insert(connection, backend, free, now)
 

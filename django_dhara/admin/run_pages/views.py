@@ -222,7 +222,7 @@ def _load_with_payload(task: Any) -> Any:
 def read_arguments(task: Any, row: Any, *, keeps_results: bool = False) -> StoredCall | None:
     """Return the arguments of a task, or None if they have been erased or are invalid."""
     try:
-        stored = StoredCall(task, row.function, row.payload_text, keeps_results=keeps_results)
+        stored = StoredCall(task, row.function, row.payload_text, keeps_results=keeps_results, metadata=row.metadata)
     except PayloadError:
         return None
     return None if rare_options.retention(row.metadata).erased else stored

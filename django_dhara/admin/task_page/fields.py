@@ -38,6 +38,7 @@ from django_dhara.admin.text import (
 )
 from django_dhara.states import State
 from django_dhara.tasks import registry
+from django_dhara.tasks.scopes import without_scope
 
 #: Attempts that all fail within this time do not outlast even a short outage.
 SHORT_RETRY_SECONDS = 60
@@ -188,8 +189,8 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     if task.timeout is not None:
         yield _("Timeout"), format_duration(task.timeout)
     yield from _retention_rows(task)
-    if task.idempotency_key is not None:
-        yield _("Idempotency key"), format_html("<code>{}</code>", visible(task.idempotency_key))
+    if (key := without_scope(task.idempotency_key)) is not None:
+        yield _("Idempotency key"), format_html("<code>{}</code>", visible(key))
     if task.error_class:
         yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)

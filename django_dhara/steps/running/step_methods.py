@@ -26,7 +26,7 @@ from django_dhara.errors import ShardError, StepError
 from django_dhara.steps.records import check_name
 from django_dhara.steps.running.decision import Block
 from django_dhara.tasks import Call, Task, registry
-from django_dhara.tasks.calls import validate_calls
+from django_dhara.tasks.calls import collect_calls, validate_calls
 from django_dhara.tasks.routing import route
 
 if TYPE_CHECKING:
@@ -379,7 +379,7 @@ def _seconds_until(name: object, when: object) -> float:
 
 
 def _as_calls(calls: Any, shard: str) -> list[Call[Any]]:
-    items = list(calls) if isinstance(calls, Iterable) else [calls]
+    items = collect_calls(calls)
     try:
         return route(validate_calls(items, "context.run"), shard=shard)
     except (TypeError, ShardError) as error:  # a retry would repeat any `enqueue()` that was used instead of `bind()`

@@ -204,7 +204,8 @@ class Steps:
             remedy = "Use `await context.astep(...)`, without atomic=True, and await every coroutine in the function."
             raise StepError(f"The function of {name!r} has returned a coroutine. {remedy}")
         with _explained(name, "cannot be stored"):
-            text, types = values.encode(value, annotation, max_bytes=self.run.options.max_result_bytes)
+            max_bytes, keep_keys = self.run.options.max_result_bytes, self.run.rules.keep_dict_keys
+            text, types = values.encode(value, annotation, max_bytes=max_bytes, keep_keys=keep_keys)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
             copy = values.decode(text, types, annotation)
         self._warn_of_loss(name, value, copy)

@@ -147,6 +147,20 @@ def inspect(context, label, parcel: Parcel):
     _receive(context, "a schedule", label, parcel)
 
 
+@function()
+def restock(context, label, counts: dict[int, int]):
+    _receive(context, "the keys of a dict", label, counts)
+
+
+@action("user", 0.5)
+def send_counts(user):
+    label, counts = user.name(), {user.draw.randrange(100): number for number in range(3)}
+    key = int if restock.get_backend().settings.keep_dict_keys else str
+    with user.transaction():
+        note("sent", label=label, value=describe({key(sku): number for sku, number in counts.items()}))
+        restock.enqueue(label=label, counts=counts)
+
+
 @action("user", 2)
 def forward_parcel(user, is_incomplete=False):
     """Enqueue a task that returns its argument, and another that takes the result."""

@@ -3,7 +3,8 @@
 from django_dhara import enqueue_many
 from tests.chaos.mixed.capabilities.basics import plain
 from tests.chaos.mixed.capabilities.coroutines import awaits
-from tests.chaos.mixed.catalog import action, cause, occurrence, rule
+from tests.chaos.mixed.catalog import action, cause, function, occurrence, rule
+from tests.chaos.mixed.records import note
 from tests.chaos.mixed.steps import drawn
 from tests.chaos.mixed.tenancy import HAS_HOOK, PUBLIC, schema_context
 
@@ -23,7 +24,23 @@ def enqueue_for_tenants(user):
                 )
 
 
+@function()
+def settle_month(context):
+    """All tenants enqueue this with the same key."""
+
+
+def enqueue_one_key_for_tenants(user):
+    keyed = settle_month.using(idempotency_key=user.name())
+    with user.transaction():
+        ids = []
+        for schema in ("acme", "globex", PUBLIC) * 2:
+            with schema_context(schema):
+                ids.append(keyed.enqueue().id)
+        note("tenant keys", ids=ids, is_scoped=keyed.get_backend().settings.scoped_keys)
+
+
 if HAS_HOOK:
+    action("user", 0.5)(enqueue_one_key_for_tenants)
     action("user", 2)(enqueue_for_tenants)
 
 
@@ -37,6 +54,14 @@ def each_step_runs_as_the_tenant_of_its_caller(e):
         wanted = _tenant_of(e, e.lives[each["id"]]) or PUBLIC
         if each["schema"] != wanted or wanted == DELETED:
             yield f"task {each['id']} of the tenant {wanted} ran in the schema {each['schema']}", each
+
+
+@rule("tenant")
+def a_key_finds_one_task_in_each_scope(e):
+    for each in e.noted("tenant keys"):
+        ids = each["ids"]
+        if ids[:3] != ids[3:] or len(set(ids)) != (3 if each["is_scoped"] else 1):
+            yield "the calls of three tenants with one key have found the wrong tasks", each
 
 
 @cause

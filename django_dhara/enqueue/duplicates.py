@@ -1,0 +1,77 @@
+"""Decides which task has a call's idempotency key, and reports duplicates whose work will not be done."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.conf import Options
+from django_dhara.errors import KeyCanceled
+from django_dhara.lifecycle.resolve import BY_HAND
+from django_dhara.signals import current_run
+from django_dhara.states import NOT_NEEDED, REVIVABLE, State
+from django_dhara.tasks import registry, scopes
+from django_dhara.tasks.celery_hints import has_celery_id
+from django_dhara.tasks.rows import Row
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+
+#: A function's name and a stored key, as in the unique index.
+Place = tuple[str, str]
+
+
+def places_of(row: Row) -> list[Place]:
+    """Return where a task with the row's key may be: also under an alias, or without its scope."""
+    keys = scopes.stored_forms(row.key, row.scope) if row.key else []
+    return [(name, key) for name in registry.names_of(row.task) for key in keys]
+
+
+def find_owner(row: Row, get_task: Callable[[Place], Any]) -> Any:
+    """Return the task that has the row's key. If there is none, make sure that the row's `stored_key` is free."""
+    for place in places_of(row):
+        if (task := get_task(place)) is None:
+            continue
+        if row.scope is None or scopes.is_in(row.scope, place[1], task.metadata):
+            return task
+        # A call outside of any tenant normally stores the bare key, but an old task of a tenant still has that.
+        row.scoped_key = row.scope.add_to_key(place[1])
+    return None
+
+
+def refuse_if_canceled(row: Row, owner: Any, result: TaskResult, options: Options) -> None:
+    """Raise KeyCanceled if the task that has the row's key is CANCELED, unless the call only repeats an earlier one."""
+    if not (options.refuse_canceled_keys and result.state == State.CANCELED and _is_dropped(row, result)):
+        return
+    if run := current_run.get(None):
+        # A retry or a replay repeats the calls of earlier runs. It must not fail because one has been canceled since.
+        claim = run.claim
+        is_repeated = owner.parent_id == claim.id and claim.lease > 1 and owner.enqueued_at <= claim.attempted_at
+        if is_repeated or not run.rules.refuse_canceled_keys:
+            return
+    raise KeyCanceled(
+        f"idempotency_key {row.key!r} of {row.function} belongs to task {result.id}, which is CANCELED, so this call "
+        "would never run. Use another key, or run that task after all with revive().",
+        task_id=owner.id,
+        function=row.function,
+        key=row.key or "",
+    )
+
+
+def warn_if_dropped(row: Row, result: TaskResult, metadata: object, options: Options) -> None:
+    """Log a warning if the existing task, which has this result and metadata, will not do the work of the call."""
+    scope = None if options.scoped_keys else scopes.read_scope(row.metadata, options.hooks)
+    if scope and not has_celery_id(row.task) and not scope.includes(metadata):
+        log_lines.KEY_OF_OTHER_SCOPE.log_throttled(row.function, function=row.function, task_id=result.id)
+    elif _is_dropped(row, result):
+        log_lines.KEY_OF_FAILED_TASK.log_throttled(
+            row.function, function=row.function, task_id=result.id, state=str(result.state)
+        )
+
+
+def _is_dropped(row: Row, result: TaskResult) -> bool:
+    """A failure handler that was not needed is CANCELED, although its flow has done all of its work."""
+    is_unneeded = result.reason == NOT_NEEDED and row.awaits == "dead"
+    is_internal = (row.key or "").startswith(BY_HAND) or has_celery_id(row.task)  # no caller has chosen such a key
+    return result.state in REVIVABLE and not is_unneeded and not is_internal

@@ -1,0 +1,97 @@
+"""The scope of idempotency keys and unique tasks, such as a tenant; see `Hook.key_scope`.
+
+A task's scope follows from its metadata, so it is also known for a task that was enqueued without `SCOPED_KEYS`. With
+that option, a digest of the scope is appended to the stored key, and the unique index keeps the scopes apart.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Any
+
+from django_dhara import hooks
+from django_dhara.compat import DjangoTask
+from django_dhara.conf import Options
+
+#: Separates a stored key from its scope. A caller's key cannot contain a tab. Many collations ignore tabs, so the word
+#: is needed to keep the scopes of one key together in the index, where all of them come before `key + AFTER_SCOPES`.
+SEPARATOR, AFTER_SCOPES = "\tin ", "\tio"
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The names and values of the metadata entries that form a scope. It has no entries outside of any tenant."""
+
+    entries: tuple[tuple[str, str], ...]
+    paths: tuple[str, ...]
+
+    def includes(self, metadata: object) -> bool:
+        """Return whether a task with this metadata belongs to the scope."""
+        return read_scope(metadata, self.paths) == self
+
+    def add_to_key(self, key: str) -> str:
+        return f"{key}{SEPARATOR}{self._digest(b'').hex()}"
+
+    def add_to_unique_key(self, key: bytes) -> bytes:
+        return self._digest(key)
+
+    def _digest(self, prefix: bytes) -> bytes:
+        return blake2b(prefix + json.dumps(self.entries).encode(), digest_size=16).digest()
+
+
+def read_scope(metadata: object, paths: tuple[str, ...]) -> Scope | None:
+    """Return the scope of a task's metadata (parsed, or as JSON text), or None if none of these hooks gives one."""
+    scoping_hooks = [(hook.key_scope, hook) for hook in map(hooks.load, paths) if hook.key_scope]
+    if not scoping_hooks:
+        return None
+    entries = _parse(metadata)
+    values = {name: hook.scope_of(entries) for name, hook in scoping_hooks}
+    return Scope(tuple(sorted((name, _as_text(value)) for name, value in values.items() if value is not None)), paths)
+
+
+def active_scope(metadata: object, options: Options) -> Scope | None:
+    """Like `read_scope()`, but return None if the backend's keys have no scopes."""
+    return read_scope(metadata, options.hooks) if options.scoped_keys else None
+
+
+def caller_scope(task: DjangoTask, options: Options) -> Scope | None:
+    """Return the scope that a call of this task would get here and now."""
+    return active_scope(hooks.collect_metadata(task, options.hooks), options) if entry_names(options) else None
+
+
+def entry_names(options: Options) -> list[str]:
+    """Return the names of the metadata entries that form the scopes of a backend."""
+    return [name for path in options.hooks if options.scoped_keys and (name := hooks.load(path).key_scope)]
+
+
+def scope_entries(metadata: object, options: Options) -> dict[str, Any]:
+    """Return the entries of a task's metadata that give another task the same scope."""
+    names = entry_names(options)
+    return {name: value for name, value in _parse(metadata).items() if name in names} if names else {}
+
+
+def stored_forms(key: str, scope: Scope | None) -> list[str]:
+    """Return the forms in which a key may be stored. Check each task that has one of them with `is_in()`."""
+    return [scope.add_to_key(key), key] if scope else [key]
+
+
+def is_in(scope: Scope | None, stored_key: str | None, metadata: object) -> bool:
+    """Return whether a task that has one of the `stored_forms()` belongs to the scope."""
+    return scope is None or SEPARATOR in (stored_key or "") or scope.includes(metadata)
+
+
+def without_scope(stored_key: str | None) -> str | None:
+    """Return an idempotency key as its caller has given it."""
+    return stored_key and stored_key.partition(SEPARATOR)[0]
+
+
+def _parse(metadata: object) -> Mapping[str, Any]:
+    parsed = json.loads(metadata) if isinstance(metadata, str) and metadata.startswith("{") else metadata
+    return parsed if isinstance(parsed, Mapping) else {}
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=str)

@@ -1,0 +1,78 @@
+"""With `KEEP_DICT_KEYS`, keys that are not strings are kept or refused."""
+
+from collections import Counter
+from datetime import date
+
+import pytest
+
+from django_dhara import Topic, Unique, every, publish, schedules, task
+from django_dhara.encoding.calls import encode_return_value
+from django_dhara.errors import PayloadError
+from django_dhara.events import topics
+from django_dhara.testing import assert_enqueued, run_all
+
+pytestmark = pytest.mark.django_db
+
+
+@task
+def echo(value, other=None):
+    return value
+
+
+@task(takes_context=True)
+def tally(context):
+    try:
+        context.save_checkpoint({"done": {1: 2}})
+    except PayloadError as error:
+        return str(error)
+    return [context.step("count", lambda: {1: 2}), {3: 4}]
+
+
+@pytest.mark.parametrize(
+    "value", [{1: 2, "a": 3}, [{"a": {None: 1, 2.5: 2, True: 3}}, {}, 5], Counter([7, 7]), {b"a": {1e300: 1}}], ids=str
+)
+def test_keys_are_kept_in_arguments_and_results(value, new_defaults, commits):
+    first = echo.enqueue(value)
+    assert first.args == [value]
+    assert_enqueued(echo, value)
+    echo.enqueue(value=value, other=date(2030, 1, 1))
+    echo.enqueue({9: first})
+    assert [each.return_value for each in run_all()] == [value, value, {9: value}]
+
+
+@pytest.mark.parametrize("value", [{(1, 2): 3}, {1: 2, "1": 3}], ids=str)
+def test_keys_that_cannot_be_kept_are_refused(value, new_defaults):
+    with pytest.raises(PayloadError, match="key"):
+        echo.enqueue(value)
+
+
+def test_a_result_is_not_stored_without_its_keys():
+    outcome = encode_return_value(echo, [{1: 2}, 0] * 5, max_bytes=100, keep_keys=True)
+    assert outcome.result == "null"
+    assert "exceeds the limit" in outcome.warning
+
+
+@pytest.mark.parametrize("options", [{"idempotency_key": "k"}, {"unique": Unique("value")}], ids=["key", "unique"])
+def test_a_call_from_before_the_switch_is_still_a_duplicate(options, request):
+    value = {10: b"a", 9: (1, 2), b"k": 1e20}
+    first = echo.using(**options).enqueue(value)
+    request.getfixturevalue("new_defaults")
+    assert echo.using(**options).enqueue(value).id == first.id
+
+
+def test_a_checkpoint_is_refused_unless_its_task_is_from_before_the_switch(request):
+    tally.enqueue()
+    request.getfixturevalue("new_defaults")
+    tally.enqueue()
+    old, new = run_all()
+    assert old.return_value == [{"1": 2}, {"3": 4}]
+    assert "use str(key)" in new.return_value
+
+
+def test_schedules_and_replayed_events_keep_keys(new_defaults, commits, monkeypatch):
+    monkeypatch.setattr(topics, "_retained_topics", {})
+    schedules.set("counts", every(hours=1), echo.bind({1: 2}))
+    schedules.run_now("counts")
+    publish(topic := Topic("counted", keep=60), value={1: 2})
+    topics.replay(topic, echo, since=60)
+    assert [each.return_value for each in run_all()] == [{1: 2}] * 2

@@ -1,0 +1,236 @@
+"""Which task a key finds: across tenants, across the switch to the new defaults, and after a cancellation."""
+
+from contextlib import suppress
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.urls import reverse
+
+from django_dhara import Topic, Unique, cancel, enqueue_many, hooks, on, publish, revive, send, task
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.errors import Cancel, Discard, IdempotencyConflict, KeyCanceled
+from django_dhara.events import topics
+from django_dhara.models import Task
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all
+from tests.app.tenancy import Tenant, current, tasks_with_hook, tenant
+from tests.support.api import Api, a_secret, problem
+
+pytestmark = pytest.mark.django_db
+
+
+@task
+def export(number=0):
+    return current.get()
+
+
+@task(unique=Unique("number", replace=True))
+def reindex(number=0, note=""):
+    return current.get()
+
+
+@task
+def give_up(is_dead=False):
+    raise Discard if is_dead else Cancel
+
+
+@task(takes_context=True)
+def fan_out(context):
+    context.add(give_up.using(idempotency_key="part").bind())
+    context.sleep("pause", 60)
+
+
+keyed = export.using(idempotency_key="may")
+either_kind = pytest.mark.parametrize("function", [keyed, reindex], ids=["key", "unique"])
+
+
+@pytest.fixture(params=["database", "memory"])
+def _either_backend(request, settings):
+    if request.param == "memory":
+        settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
+    settings.TASKS = tasks_with_hook()
+
+
+either_backend = pytest.mark.usefixtures("_either_backend")
+
+
+@pytest.fixture
+def switch(request):
+    return lambda: request.getfixturevalue("new_defaults")
+
+
+@pytest.fixture
+def scoped(settings, new_defaults):
+    settings.TASKS = tasks_with_hook()
+
+
+def enqueue_as(name, function, *args):
+    with tenant(name):
+        return function.enqueue(*args)
+
+
+@either_backend
+@either_kind
+@pytest.mark.parametrize("owner", ["acme", None])
+def test_a_key_from_before_the_switch_counts_only_for_its_tenant(function, owner, switch):
+    old = enqueue_as(owner, function)
+    switch()
+    ids = {name: {enqueue_as(name, function).id for _ in range(2)} for name in ("globex", "acme", None)}
+    assert ids[owner] == {old.id}
+    assert len(set.union(*ids.values())) == sum(map(len, ids.values())) == 3
+
+
+@either_backend
+def test_a_bulk_enqueue_compares_keys_within_each_tenant(switch):
+    old = enqueue_as("acme", keyed, "acme")
+    switch()
+    names = "acme", "globex", None, "globex", None
+    results = enqueue_many(keyed.using(metadata={"tenant": name}).bind(name) for name in names)
+    assert [each.duplicate for each in results] == [True, False, False, True, True]
+    assert results[0].id == old.id
+    with tenant("initech"), pytest.raises(IdempotencyConflict, match=r"'may' .* appears twice"):
+        enqueue_many([keyed.bind(1), keyed.bind(2)])
+
+
+@either_backend
+def test_a_message_reaches_the_task_of_the_senders_tenant(switch):
+    results = {"acme": enqueue_as("acme", keyed)}
+    switch()
+    results["globex"] = enqueue_as("globex", keyed)
+    for name, result in results.items():
+        with tenant(name):
+            assert (send(export, "go", key="may"), send(result, "go")) == ("sent", "duplicate")
+    for name in "initech", None:
+        with tenant(name), pytest.raises(TaskResultDoesNotExist):
+            send(export, "go", key="may")
+
+
+def test_a_scoped_key_is_shown_and_searched_as_it_was_given(scoped, admin_client):
+    result, other = enqueue_as("acme", keyed), enqueue_as("acme", export.using(idempotency_key="mayin x"))
+    assert export.get_result(result.id).task.idempotency_key == "may"
+    assert Api(a_secret()).get(f"/tasks/{result.id}").json()["idempotency_key"] == "may"
+    assert "<code>may</code>" in admin_client.get(reverse("admin:dhara_task_change", args=[result.id])).text
+    for query in "key:may", 'key:"may"', "key:*ay":
+        page = admin_client.get(reverse("admin:dhara_task_changelist"), {"q": query}, follow=True).text
+        assert (result.id in page, other.id in page) == (True, False)
+
+
+def test_the_api_looks_keys_up_in_the_tenant_of_the_request(settings, switch):
+    settings.TASKS = tasks_with_hook()
+    enqueue_as("acme", keyed.using(queue_name="secret"))
+    switch()
+    api, call = Api(a_secret(queues=["default"])), {"type": export.module_path, "idempotency_key": "may"}
+    with tenant("globex"):
+        id_ = api.post("/tasks", call | {"payload": {}}).json()["id"]
+        assert api.post("/messages", call | {"name": "go"}).json()["id"] == id_
+    stored_key = Task.objects.get(id=id_).idempotency_key
+    assert api.post("/messages", call | {"name": "go", "idempotency_key": stored_key}).status_code in (400, 404)
+
+
+def test_a_corrected_unique_task_stays_in_its_scope(scoped):
+    cancel(result := enqueue_as("acme", reindex))
+    revive(result, arguments={"note": "again"})
+    assert enqueue_as("acme", reindex).id == result.id
+
+
+def test_a_replayed_event_is_not_replaced_by_that_of_another_tenant(scoped, commits, monkeypatch):
+    monkeypatch.setattr(topics, "_subscribers", {})
+    monkeypatch.setattr(topics, "_retained_topics", {})
+    topic = Topic("changed", keep=60)
+    for name in "acme", "globex":
+        with tenant(name):
+            publish(topic, number=1)
+        on(topic)(reindex)
+    assert topics.replay(topic, reindex, since=60) == 1
+    assert {each.return_value for each in run_all()} == {"acme", "globex"}
+
+
+def test_a_follower_inherits_only_the_scope_whoever_ends_the_task(scoped, monkeypatch):
+    monkeypatch.setattr(registry, "followers", {})
+    on(reindex)(export)
+    cancel(enqueue_as("acme", reindex.using(metadata={"user": 7})))
+    assert [each.task.metadata for each in run_all()] == [{"tenant": "acme"}]
+
+
+class Misdeclared(Tenant):
+    key_scope = ("tenant",)
+
+
+def test_a_broken_hook_does_not_keep_a_followed_task_from_ending(scoped, settings, monkeypatch):
+    monkeypatch.setattr(registry, "followers", {})
+    on(reindex)(export)
+    result, path = reindex.enqueue(), f"{__name__}.Misdeclared"
+    with pytest.raises(ImproperlyConfigured, match="key_scope must be the name of a metadata entry"):
+        hooks.load(path)
+    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"HOOKS": [path]}}}
+    assert cancel(result) == "canceled"
+
+
+@pytest.mark.parametrize(("key", "metadata"), [("by hand 1", None), ("celery:1", {"celery": {"id": "1"}})])
+def test_internal_keys_are_never_refused_and_only_celery_ids_have_no_scope(scoped, key, metadata):
+    function = export.using(idempotency_key=key, metadata=metadata)
+    cancel(first := enqueue_as("acme", function))
+    assert enqueue_as("acme", function).id == first.id
+    assert enqueue_as("globex", function).duplicate == key.startswith("celery")
+
+
+@either_backend
+@either_kind
+def test_the_caller_is_warned_of_another_tenants_task(function, caplog):
+    first, _ = enqueue_as("acme", function), enqueue_as("acme", function)
+    assert "added no task" not in caplog.text
+    enqueue_as("globex", function)
+    assert f"task {first.id} of another tenant" in caplog.text
+
+
+@either_backend
+@pytest.mark.parametrize("state", ["DEAD", "CANCELED"])
+def test_the_caller_is_warned_of_a_task_that_will_not_run(state, caplog):
+    function = give_up.using(idempotency_key="once")
+    first = function.enqueue(state == "DEAD")
+    run_all()
+    assert function.enqueue(state == "DEAD").id == first.id
+    assert f"task {first.id} has its idempotency key and is {state}" in caplog.text
+
+
+def test_a_canceled_key_enqueues_nothing_and_leaves_the_transaction_usable(new_defaults):
+    cancel(first := keyed.enqueue())
+    with transaction.atomic():
+        for calls in [keyed.bind()], [export.bind(), keyed.bind()], [reindex.bind(), keyed.bind()]:
+            with pytest.raises(KeyCanceled) as raised:
+                enqueue_many(calls)
+        assert Task.objects.count() == 1
+        revive(raised.value.task_id)
+        assert keyed.enqueue().id == first.id
+
+
+def test_the_api_answers_a_canceled_key_with_409(new_defaults):
+    cancel(first := keyed.enqueue())
+    api, call = Api(a_secret()), {"type": export.module_path, "payload": {}, "idempotency_key": "may"}
+    problem(response := api.post("/tasks", call), 409, "idempotency_key")
+    assert f"POST /tasks/{first.id}/retry" in response.json()["detail"]
+    problem(
+        api.post("/tasks/bulk", {"tasks": [call | {"idempotency_key": "x"}, call]}), 409, "tasks[1].idempotency_key"
+    )
+
+
+@either_backend
+def test_only_a_replay_or_a_task_from_before_the_switch_may_repeat_a_canceled_call(switch):
+    old = fan_out.using(run_after=120).enqueue()
+    switch()
+    replayed, other = fan_out.enqueue(), fan_out.using(run_after=180, max_attempts=1).enqueue()
+    with suppress(KeyCanceled):
+        run_all(include_scheduled=True)
+    results = [fan_out.get_result(each.id) for each in (old, replayed, other)]
+    assert [each.state for each in results] == ["COMPLETED", "COMPLETED", "DEAD"]
+    assert results[2].errors[0].exception_class is KeyCanceled
+
+
+def test_a_flow_whose_failure_handler_was_not_needed_can_be_enqueued_again(new_defaults, commits):
+    def enqueue_flow():
+        return export.using(idempotency_key="handler", after=keyed.enqueue(), when="dead").enqueue()
+
+    enqueue_flow()
+    run_all()
+    assert enqueue_flow().state == "CANCELED"
