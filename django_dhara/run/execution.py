@@ -308,10 +308,11 @@ def _refuse_if_replaced(run: Run) -> None:
 
     Copies of tasks, which are recognized by their idempotency key, are never canceled this way.
     """
-    key = rare_options.replace_key(run.claim.metadata)
+    if not (key := rare_options.replace_key(run.claim.metadata)):
+        return
     backend: Any = task_backends[run.alias]
     is_copy = (run.claim.idempotency_key or "").startswith(COPY_OF)
-    if key and not is_copy and not backend.start_unique(run.claim.id, key):
+    if not is_copy and not backend.start_unique(run.claim.id, key):
         raise Cancel(REPLACED)
 
 

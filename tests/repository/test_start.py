@@ -19,14 +19,14 @@ AT_START = {
     "checks": "settings",
     "conf": "cores options project routes shards",
     "database": "blocking direct failover link_sql locking notify prepared session sql views",
-    "encoding": "annotations calls ids jsonb ordered payload rare_options restore tracebacks typed",
+    "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
     "flows": "inputs links operations tally wait",
     "mail": "checks options",
     "migrations": "",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
     "workers",
     "tasks": "after arguments backends calls celery_checks celery_hints definition discovery instances options "
-    "parameters registry routing shards static_types",
+    "parameters registry routing scopes shards static_types",
     "telemetry": "counters log_lines log_receivers optimizations tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.
