@@ -712,6 +712,11 @@ def an_amount_arrives_as_text(s, wrong):
     s.event("refund", id="a", received=repr(("9.90", "2030-01-31")) if wrong else by_hand.RECEIVED)
 
 
+@breaks(tenants.a_key_finds_one_task_in_each_scope)
+def two_tenants_share_a_key(s, wrong):
+    s.note("tenant keys", ids=[*("aac" if wrong else "abc")] * 2, is_scoped=True)
+
+
 @breaks(tenants.each_step_runs_as_the_tenant_of_its_caller)
 def a_part_loses_its_tenant(s, wrong):
     s.add("a", tenant="acme").add("b", part_of="a").event("schema", id="b", schema="public" if wrong else "acme")
