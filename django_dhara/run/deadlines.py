@@ -6,7 +6,7 @@ A task with stored steps has no deadline, because its work would be left half do
 from __future__ import annotations
 
 import sys
-from random import Random
+from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 from django_dhara import retry
@@ -52,8 +52,10 @@ def fixed_delay(run: Run, policy: retry.Backoff | None) -> float | None:
     """
     policy = default_policy(run) if policy is None else policy
     if type(policy) is retry.Exponential:
-        random = Random(str(run.key)).uniform
-        return retry.full_jitter(run.claim.attempt, base=policy.base, cap=policy.cap, random=random)
+        share = int.from_bytes(blake2b(str(run.key).encode(), digest_size=4).digest()) / 2**32
+        return retry.full_jitter(
+            run.claim.attempt, base=policy.base, cap=policy.cap, random=lambda _, most: share * most
+        )
     return to_seconds(policy.seconds) if type(policy) is retry.Constant else None
 
 

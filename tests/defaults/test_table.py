@@ -66,7 +66,7 @@ def test_a_task_keeps_each_rule_unless_the_project_declines_it(read):
 
 def test_the_stored_positions_of_the_rules_do_not_change():
     stored = """backoff_cap_seconds inherit_backoff retry_deadlines start_once stop_last_attempt strict_replays
-        strict_transactions declared_cleanup keep_dict_keys cancel_on_return"""
+        strict_transactions declared_cleanup keep_dict_keys cancel_on_return refuse_canceled_keys"""
     assert " ".join(RULES).startswith(" ".join(stored.split()))
 
 

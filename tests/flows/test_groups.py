@@ -28,7 +28,7 @@ def adds_a_dying_part(context):
 
 
 def run():
-    return run_all()
+    return run_all(raise_errors=False)
 
 
 def all_states():

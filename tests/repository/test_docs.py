@@ -51,8 +51,14 @@ def test_the_generated_parts_are_up_to_date(generate):
 
 def test_every_option_has_a_description(generate):
     reasons = generate.reasons(conf.Options)
-    assert list(reasons) == list(conf.OPTIONS)
-    assert all(reasons.values())
+    assert [name for name, reason in reasons.items() if reason] == list(conf.OPTIONS)
+
+
+def test_a_pasted_snippet_keeps_the_other_settings():
+    """Only the pages that set a project up, or replace its backend, assign a whole setting."""
+    pattern = re.compile(r'^(DHARA =|TASKS =|TASKS\["default"\] \|?=|\S*\["OPTIONS"\] =)', re.MULTILINE)
+    pages = {page.stem for page in (ROOT / "docs").rglob("*.md") if pattern.search(page.read_text(encoding="utf-8"))}
+    assert pages == {"quickstart", "django-tasks-db", "wagtail", "shards"}
 
 
 def test_the_quickstart_says_how_long_an_idempotency_key_holds():

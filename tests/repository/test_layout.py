@@ -21,6 +21,7 @@ OTHER_TESTS = {
     "browser",
     "mutants",
     "chaos",
+    "defaults",
     "localdb",
     "moving",
     "processes",

@@ -17,10 +17,10 @@ AT_START = {
     "_moved": "classes members names tables",
     "admin": "entries registration",
     "checks": "settings",
-    "conf": "cores options project routes shards",
+    "conf": "cores defaults options project routes shards",
     "database": "blocking direct failover link_sql locking notify prepared session sql views",
     "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
-    "flows": "inputs links operations tally wait",
+    "flows": "groups inputs links operations tally wait",
     "mail": "checks options",
     "migrations": "",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "

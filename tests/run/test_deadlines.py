@@ -19,7 +19,7 @@ HOUR = 3600
 
 
 def run(**options):
-    return run_all(**options)
+    return run_all(raise_errors=False, **options)
 
 
 @task(takes_context=True)

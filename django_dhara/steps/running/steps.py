@@ -161,6 +161,7 @@ class Steps:
         self.decision.raise_if_decided()
         if self.run.cutoff is not None:  # its queries may have been refused, and the run can still have its lease
             raise TaskCanceled(f"the run was stopped during {name!r}")
+        self.run.raise_if_cancel_seen()
         return value
 
     def atomically(self, name: str, work: Callable[[], T], failure: type[Exception] = IntegrityError) -> T:

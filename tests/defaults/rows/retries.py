@@ -27,7 +27,7 @@ def run_for(site, seconds, results):
     if site.runner == "worker":
         site.fixture("database").rows("UPDATE dhara_task SET run_at = run_at - make_interval(secs => %s)", seconds)
     else:
-        run_all(at=seconds)
+        run_all(at=seconds, raise_errors=False)
     site.run(*results)
 
 
