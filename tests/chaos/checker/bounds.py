@@ -34,10 +34,12 @@ def growths(e):
     """The memory growth of each worker in the second half of the load, by pid, estimated by linear regression."""
     begins, ends = e.load
     middle, found = (begins + ends) / 2, defaultdict(list)
+    leaks_from = {str(leak["p"]): leak["t"] for leak in e.of("planned leak")}  # the mixed profile tests memory limits
     for sample in e.of("sample"):
         if middle <= sample["t"] <= ends:
             for pid, megabytes in sample.get("megabytes", {}).items():
-                found[pid].append((sample["t"], megabytes))
+                if sample["t"] <= leaks_from.get(pid, ends):
+                    found[pid].append((sample["t"], megabytes))
     whole = {pid: at for pid, at in found.items() if at[-1][0] - at[0][0] > 0.9 * (ends - middle) > START}
     return {pid: _growth(at) for pid, at in whole.items()}
 

@@ -35,6 +35,7 @@ async def leaks(context, **call):
 def _leak(option):
     """If this process has the limit, exceed it. Django itself uses the other 50 MB."""
     if option in os.environ and not _leaked:
+        event("planned leak")
         _leaked.append(b"x" * ((int(os.environ[option]) - 50) << 20))
     return option in os.environ
 
