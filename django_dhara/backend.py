@@ -156,6 +156,10 @@ class QueueBackend(BaseTaskBackend):
         """Enqueue calls as subtasks of a running task; see `Context.add`."""
         raise NotImplementedError
 
+    def hash_parts(self, task: UUID, ids: Sequence[str] | None = None) -> set[str]:
+        """Identify the call, key and metadata of these subtasks, by default of those that were not canceled."""
+        raise NotImplementedError
+
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         """Load the results of the tasks that were passed to this task as arguments; see `inputs.filled`."""
         raise NotImplementedError
@@ -267,6 +271,11 @@ class DharaBackend(QueueBackend):
             results = self.enqueue_many(calls)
             add_parts(self.settings.database, step, lease, list(to_after(results).ids()))
         return results
+
+    def hash_parts(self, task: UUID, ids: Sequence[str] | None = None) -> set[str]:
+        from django_dhara.flows.link_tasks import hash_parts
+
+        return hash_parts(self.settings.database, task, ids)
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         return inputs.read(self.settings.database, task)

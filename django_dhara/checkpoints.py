@@ -26,7 +26,9 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import commits, sql
 from django_dhara.database.sql import Execute
 from django_dhara.errors import LeaseLost
+from django_dhara.logs.warn import warn
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -104,6 +106,8 @@ def warn_if_all_rolled_back(run: Run) -> None:
     """
     if run.last_saved not in (None, run.resumed_at) and get_current_checkpoint(run) == run.resumed_at:
         log_lines.CHECKPOINTS_LOST.log_throttled(run.claim.function, function=run.claim.function, task_id=run.claim.id)
+        message = "The task repeats its work. Save each checkpoint in a transaction that commits before the snooze."
+        warn(WarningKind.CHECKPOINTS_LOST, message, run)
 
 
 def lease_lost_error(run: Run) -> LeaseLost:

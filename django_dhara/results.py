@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, cast
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import OperationalError, connections
 from django.utils import timezone
@@ -31,6 +32,7 @@ from django_dhara.tasks.options import NoDelay
 from django_dhara.tasks.scopes import without_scope
 from django_dhara.tasks.static_types import R
 from django_dhara.telemetry import tracing
+from django_dhara.telemetry.task_warnings import TaskWarning
 
 if TYPE_CHECKING:
     from django_dhara import models
@@ -63,6 +65,7 @@ _REFRESHED_FIELDS = (
     "erased",
     "corrected",
     "committed",
+    "warnings",
 )
 
 
@@ -89,6 +92,8 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     erased: bool = field(default=False, compare=False)
     #: True if the arguments of the task or its original were corrected. `refresh()` then updates `args` and `kwargs`.
     corrected: bool = field(default=False, compare=False)
+    #: The task's [warnings](warnings.md), oldest first. Each has a `kind`, a `message` and the time `at`.
+    warnings: tuple[TaskWarning, ...] = field(default=(), compare=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
         id: str
@@ -352,6 +357,25 @@ def result_from_row(
         return_value=calls.stored_result(row.result, rare_options.result_type(row.metadata)),
         progress=row.progress,
         counted=row.failures + row.lost + has_current,
+        warnings=warnings_of(row),
+    )
+
+
+def with_warnings(rows: Any) -> Any:
+    """Have a queryset of tasks also read their warnings, for `warnings_of()`."""
+    from django.db.models import JSONField
+    from django.db.models.expressions import RawSQL
+
+    from django_dhara.models.logs import WARNINGS_OF_TASK
+
+    return rows.annotate(warning_lines=RawSQL(WARNINGS_OF_TASK, (), JSONField()))  # noqa: S611 - a constant
+
+
+def warnings_of(row: models.Task) -> tuple[TaskWarning, ...]:
+    lines = getattr(row, "warning_lines", None) or ()
+    return tuple(
+        TaskWarning(kind, message, datetime.fromtimestamp(time, UTC if settings.USE_TZ else None))
+        for _, time, _, kind, message in lines
     )
 
 
@@ -438,7 +462,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     # some values that a row from another program may contain.
     queryset: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
     with sql.explain_setup_errors(rows.db):
-        task_rows = list(queryset)
+        task_rows = list(with_warnings(queryset))
     for row in task_rows:
         runs = [Attempt(**run) for run in row.history]
         call = payload.read(row.text)

@@ -1,4 +1,4 @@
-"""Reads the logs of a task's runs, and the output of commands, for display in the admin and the API.
+"""Reads the logs of a task's runs, its warnings and the output of commands, for display in the admin and the API.
 
 A log can contain any argument of the task, in a form that `REDACT` would not recognize. So if redaction is enabled,
 logs are shown only through the function in `DHARA["REDACT_LOGS"]`.
@@ -20,7 +20,8 @@ from django_dhara.commands.definition import is_command
 from django_dhara.conf import project
 from django_dhara.encoding.jsonb import storable
 from django_dhara.encoding.tracebacks import OUTPUT_HEADING
-from django_dhara.models import RunLog
+from django_dhara.models import RunLog, Task
+from django_dhara.results import warnings_of
 from django_dhara.telemetry import log_lines
 
 #: Why the lines of a log are hidden: `REDACT` is set without `REDACT_LOGS`, or `REDACT_LOGS` has failed.
@@ -48,9 +49,16 @@ class DisplayedLines(NamedTuple):
     hidden: HiddenReason | None = None
 
 
+class DisplayedWarning(NamedTuple):
+    kind: str
+    #: None if the message is hidden.
+    message: str | None
+    at: datetime
+
+
 def list_logs(alias: str, task: UUID, *, with_lines: bool = False) -> list[RunLog]:
     """Return a task's logs, oldest first."""
-    logs = RunLog.objects.using(alias).filter(task_id=task).order_by("lease")
+    logs = RunLog.objects.using(alias).filter(task_id=task, lease__gte=0).order_by("lease")
     return list(logs if with_lines else logs.defer("lines"))
 
 
@@ -66,6 +74,16 @@ def display_lines(function: str, log: RunLog, *, after: int = 0) -> DisplayedLin
     if isinstance(messages, str):
         return DisplayedLines([], messages)
     return DisplayedLines([_to_line(row, _widen_cuts(message)) for row, message in zip(rows, messages, strict=True)])
+
+
+def display_warnings(task: Task) -> list[DisplayedWarning]:
+    """Prepare the warnings of a task for display. It must have been loaded through `with_warnings()`."""
+    shown = []
+    for kind, message, at in warnings_of(task):
+        text = display_traceback(task.function, message, may_see_logs=False)
+        redacted = _redact_or_hide(task.function, [text]) if text else [""]
+        shown.append(DisplayedWarning(kind, _widen_cuts(redacted[0]) if isinstance(redacted, list) else None, at))
+    return shown
 
 
 def display_result(function: str, text: str, *, may_see_logs: bool) -> str:

@@ -90,6 +90,10 @@ class Links:
         pages = {
             "failing": (self.tasks(function=item.function, errors="yes"), _("Failed tasks")),
             **dict.fromkeys(("dead", "upstream_dead"), (self.dead(**function), _("Dead tasks"))),
+            "warned": (
+                self.tasks(q=f"warning:{item.subject if function else 'any'}", **function),
+                _("Tasks with warnings"),
+            ),
             "behind": (self.ready(**queue), _("Ready tasks")),
             "suspects": (self.tasks(**{"is": "suspect"}), _("Suspect tasks")),
             "retries": (self.tasks(**{"is": "retrying"}), _("Pending retries")),
@@ -99,7 +103,8 @@ class Links:
             "lost": (self.workers(status="lost_lately"), _("Lost workers")),
             "schedule_dead": (self.dead(function=item.function), _("Dead tasks")),
             **dict.fromkeys(
-                ("schedule_late", "schedule_skipping"), (self._build_url("schedule_changelist", {}), _("Schedules"))
+                ("schedule_late", "schedule_skipping", "schedule_missed"),
+                (self._build_url("schedule_changelist", {}), _("Schedules")),
             ),
             "unheard": (self._build_url("event_changelist", {}), _("Events")),
             **dict.fromkeys(

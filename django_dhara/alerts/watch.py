@@ -32,9 +32,10 @@ _NEEDED_FOR = {
     "standing": ("suspects",),
     "waiting": ("no_workers", "unserved", "behind", "paused", "retries", *get_args(Reason)),
     "workers": ("no_workers", "unserved", "late", "lost", "unhealthy", "schedule_late", "held_unserved"),
-    "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "unheard"),
+    "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "schedule_missed", "unheard"),
     "limits": get_args(Reason),
     "died": ("dead",),
+    "warnings": ("warned",),
     "leases": ("not_rescued",),
     "holders": ("snapshot",),
 }
@@ -78,6 +79,8 @@ def _may_last(overview: stats.Overview, incident: Incident) -> bool:
         return True
     if incident.kind == "dead":  # only the newest dead tasks were read
         return sum(group.number for group in facts.died or ()) >= stats.DEPTH_LIMIT
+    if incident.kind == "warned":
+        return any(group.is_capped and group.kind == json.loads(incident.key)[-1] for group in facts.warned or ())
     if incident.kind == "failing":  # a function that seldom runs has too few failures to be listed
         tallies = (
             [each for (_, name), each in facts.past.pairs.items() if name == incident.function] if facts.past else []

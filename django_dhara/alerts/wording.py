@@ -38,6 +38,7 @@ REMEDIES: dict[Kind, Callable[[], str]] = {
     "behind": lambda: _("Add workers, or look for slow functions on the queue's page."),
     "failing": lambda: _("Read the errors of its tasks."),
     "dead": lambda: _("Fix the cause, and retry them."),
+    "warned": lambda: _("Read the warnings, and check the work of these tasks."),
     "late": lambda: _("Check its host. Other workers take over its tasks."),
     "lost": lambda: _("Check its host. Other workers take over its tasks."),
     "unhealthy": lambda: _("The reason is in the worker's log."),
@@ -50,6 +51,7 @@ REMEDIES: dict[Kind, Callable[[], str]] = {
     "schedule_late": str,
     "schedule_skipping": str,
     "schedule_dead": str,
+    "schedule_missed": str,
     "limit_unknown": str,
     "line_behind": str,
     "upstream_dead": str,
@@ -60,6 +62,8 @@ REMEDIES: dict[Kind, Callable[[], str]] = {
 _END_NOTES: dict[str, Callable[[], str]] = {
     "dead": lambda: _("The tasks were retried or deleted, or died more than an hour ago."),
     "failing": lambda: _("It works again, or has not failed for an hour."),
+    "warned": lambda: _("The warnings are more than an hour old, or their tasks were deleted."),
+    "schedule_missed": lambda: _("It has run since, was paused or deleted, or the slot was dropped over a day ago."),
     "behind": lambda: _("The queue has caught up, or was paused."),
     "lost": lambda: _("The worker is back, or has been gone for an hour."),
 }

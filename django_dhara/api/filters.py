@@ -50,6 +50,8 @@ def _search_terms(
         yield _exact_term("function", query.type)
     if query.retrying is not None:
         yield Term("is", (Value("retrying"),), negated=not query.retrying)
+    if query.has_warnings is not None:
+        yield Term("warning", (Value("any"),), negated=not query.has_warnings)
     if status is not None:
         yield Term("state", (Value(status.lower()),))
     if query.created_after is not None:

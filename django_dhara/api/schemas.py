@@ -173,6 +173,7 @@ class Selection(RequestBody):
 
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
+    has_warnings: bool | None = Field(None, description="Only tasks with warnings, or only those without.")
     retrying: bool | None = Field(
         None, description="If true, match only waiting tasks that have failed before. If false, exclude them."
     )
@@ -203,6 +204,7 @@ class TaskListQuery(BackendQuery):
     status: Status | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
+    has_warnings: bool | None = Field(None, description="Only tasks with warnings, or only those without.")
     retrying: bool | None = Field(
         None, description="If true, match only waiting tasks that have failed before. If false, exclude them."
     )
@@ -279,6 +281,14 @@ class Correction(BaseModel):
     removed: int = Field(description="The number of arguments that were removed because they had no parameter.")
 
 
+class TaskWarning(BaseModel):
+    """Damage that a worker has noticed, and that the status of the task does not show."""
+
+    kind: str = Field(description="What has happened, such as `failed_after_commit`.")
+    message: str | None = Field(description="The details. Empty once erased, and null if they cannot be redacted.")
+    at: Timestamp
+
+
 class Task(Summary):
     """A task with all its details, including the payload and the result."""
 
@@ -295,6 +305,7 @@ class Task(Summary):
     parent_id: UUID | None = Field(description="The id of the task that enqueued this task.")
     worker_id: UUID | None = Field(description="The id of the worker that last ran this task.")
     errors: list[Run] = Field(description="The most recent failed and lost runs, oldest first.")
+    warnings: list[TaskWarning] = Field([], description="The warnings of the task, oldest first.")
     corrections: list[Correction] = Field([], description="The most recent corrections, oldest first.")
     limits: dict[str, str] = Field(
         description="The task's key for each limit. A key is empty if the limit has no `per`, and `…` if redacted."

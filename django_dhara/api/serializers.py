@@ -21,7 +21,7 @@ from django_dhara.database import sql
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
-from django_dhara.results import TaskResult
+from django_dhara.results import TaskResult, with_warnings
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 from django_dhara.steps.explain import describe_wait
 from django_dhara.steps.waiting import waits_of
@@ -91,7 +91,7 @@ def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
     texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
     options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
-    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options)
+    return with_warnings(rows.defer(*LARGE_COLUMNS)).annotate(**texts, options_text=options)
 
 
 def fetch_task_row(alias: str, id_: Any) -> Any:
@@ -118,6 +118,10 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         parent_id=row.parent_id,
         worker_id=row.worker_id,
         errors=_serialize_runs(row, alias, caller),
+        warnings=[
+            schemas.TaskWarning(kind=kind, message=message and hide_other_queues(message, alias, caller), at=at)
+            for kind, message, at in logs.display_warnings(row)
+        ],
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
         ],

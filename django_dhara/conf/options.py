@@ -134,7 +134,8 @@ class Options:
     #: and exits with code 1.
     max_abandoned: int = number_field(10, at_least=1, at_most=1000)
 
-    #: Make a task DEAD if its writes are rolled back because its function has left a transaction open.
+    #: Make a task DEAD if its writes are rolled back because its function has left a
+    #: [transaction open](warnings.md#open-transactions). If this is off, the task gets a warning.
     strict_transactions: bool = False
 
     #: Give each tenant, or other [scope of a hook](../howto/hooks.md#keys-for-each-tenant), its own idempotency keys

@@ -13,6 +13,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.database.link_sql import NOT_COMPLETED, OPEN
 from django_dhara.database.sql import chunks
+from django_dhara.encoding.payload import OWN_KEYS
 from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.flows import links
 from django_dhara.flows.follow_up import follow_up
@@ -132,6 +133,23 @@ def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> No
         raise InvalidTask(CYCLE)
     links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
     check_upstreams_on_commit(database, [str(step)], [], [*map(UUID, parts)])
+
+
+_NEWEST_PARTS = """ARRAY(
+    SELECT upstream_id FROM dhara_link WHERE status IN (0, 1, 2, 3) AND owner_id = %(task)s AND kind = 'PART'
+    ORDER BY upstream_id DESC LIMIT 1000)"""
+_HASH_PARTS = f"""/* dhara:hash_parts */
+SELECT hash FROM unnest(coalesce(%(id)s::uuid[], {_NEWEST_PARTS})) AS part(id) CROSS JOIN LATERAL (
+    SELECT hashtextextended(concat(function, payload, idempotency_key,
+                                   nullif(metadata - %(own_keys)s::text[], '{{}}')), 0)::text AS hash
+    FROM dhara_task WHERE id = part.id AND state <> 'CANCELED' OFFSET 0) AS task
+"""
+
+
+def hash_parts(database: str, task: UUID, ids: Sequence[str] | None) -> set[str]:
+    """See `QueueBackend.hash_parts`."""
+    parameters = {"task": task, "id": None if ids is None else [*map(UUID, ids)], "own_keys": list(OWN_KEYS)}
+    return {hash_ for (hash_,) in sql.on(database)(_HASH_PARTS, parameters)}
 
 
 def waits_for_task(execute: sql.Execute, ids: Sequence[str], task: UUID) -> bool:

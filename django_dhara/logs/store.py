@@ -61,7 +61,7 @@ DELETE FROM dhara_log WHERE ctid = ANY (ARRAY(
         SELECT log.place FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
             SELECT ctid AS place,
                    row_number() OVER (PARTITION BY has_failed OR NOT is_complete ORDER BY lease DESC) AS age
-            FROM dhara_log WHERE task_id = given.id) AS log
+            FROM dhara_log WHERE task_id = given.id AND lease > 0) AS log
         WHERE log.age > {MAX_RUNS}))
     FOR UPDATE SKIP LOCKED))
 """
@@ -69,8 +69,12 @@ DELETE FROM dhara_log WHERE ctid = ANY (ARRAY(
 
 def store(execute: Execute, worker: UUID, entries: Sequence[Entry]) -> None:
     """Write these logs, except those of deleted and erased tasks, and delete the oldest logs of the same tasks."""
-    execute(_CHECK_LOCK, {})
+    check_lock(execute)
     columns = dict(zip(Entry._fields, map(array, zip(*entries, strict=True)), strict=True))
     execute(_STORE, {**columns, "worker": worker})
     if ids := {entry.task_id for entry in entries if entry.lease > MAX_RUNS}:
         execute(_TRIM, {"id": array(list(ids))})
+
+
+def check_lock(execute: Execute) -> None:
+    execute(_CHECK_LOCK, {})

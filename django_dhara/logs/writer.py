@@ -22,6 +22,7 @@ from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.logs import store
 from django_dhara.logs.lines import Line, LogBuffer
+from django_dhara.logs.warning_store import WarningWriter
 from django_dhara.states import Completed, HandedBack, Snoozed
 from django_dhara.telemetry import log_lines
 
@@ -56,6 +57,7 @@ class LogWriter:
         self._running: dict[Run, _Written] = {}
         self._ended: deque[store.Entry] = deque()
         self._backlog_size = 0
+        self.warnings = WarningWriter()
         self._lock = threading.RLock()
         self._collect_at = self._write_at = 0.0
 
@@ -69,7 +71,7 @@ class LogWriter:
 
     @property
     def due_at(self) -> float:
-        return self._collect_at if self._running or self._ended else inf
+        return self._collect_at if self._running or self._ended or self.warnings.pending else inf
 
     def collect(self) -> None:
         """Queue or drop the logs of the runs that have ended. This needs no database."""
@@ -95,6 +97,7 @@ class LogWriter:
 
     def write(self, execute: Execute, worker: UUID) -> None:
         """Write one batch of the logs that are due. If the database is unavailable or busy, they are kept."""
+        self.warnings.write(execute)
         if not (self._running or self._ended) or (now := monotonic()) < self._write_at:
             return
         self._write_at = now + RETRY_SECONDS
@@ -103,6 +106,7 @@ class LogWriter:
 
     def finish(self, execute: Execute, worker: UUID) -> None:
         """Write the remaining logs of a stopping worker, including those of the functions that it has interrupted."""
+        self.warnings.finish(execute)
         for run in list(self._running):
             self._close(run)
         deadline = monotonic() + FINISH_SECONDS

@@ -15,9 +15,11 @@ from django.utils import timezone
 
 from django_dhara.access.redaction import is_redacting
 from django_dhara.errors import Cancel, DharaError, Discard
+from django_dhara.logs.warn import warn
 from django_dhara.mail import options
 from django_dhara.mail.content import QueuedMessage
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
     from django_dhara.run.context import Context
@@ -172,9 +174,9 @@ class _Envelope:
         if self.deferred:
             self._save()
         if permanent_refusals:
-            log_lines.MAIL_PARTLY_REFUSED.log(
-                task_id=self._context.task_result.id, reason=_describe_refusals(permanent_refusals)
-            )
+            reason = _describe_refusals(permanent_refusals)
+            log_lines.MAIL_PARTLY_REFUSED.log(task_id=self._context.task_result.id, reason=reason)
+            warn(WarningKind.RECIPIENTS_REFUSED, f"The mail server refused {' '.join(reason.split())}")
         return refusals
 
     def _hash(self, address: str) -> str:

@@ -97,6 +97,20 @@ class AddIndexConcurrently(postgres.AddIndexConcurrently):
         remove(app_label, schema_editor, from_state, to_state)
 
 
+class AddIndexOnline(AddIndexConcurrently):
+    """Builds the index of an empty table plainly, so that a new database waits for nobody's old snapshot."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        model, connection = to_state.apps.get_model(app_label, self.model_name), schema_editor.connection
+        if connection.vendor == "postgresql" and self.allow_migrate_model(connection.alias, model):
+            with connection.cursor() as cursor:
+                cursor.execute(_EMPTY_WITHOUT_INDEX, [model._meta.db_table, self.index.name])  # noqa: SLF001
+                if cursor.fetchone() and not schema_editor.collect_sql:
+                    _briefly(schema_editor, str(self.index.create_sql(model, schema_editor)))
+        super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+_EMPTY_WITHOUT_INDEX = "SELECT 1 WHERE pg_relation_size(to_regclass(%s)) = 0 AND to_regclass(%s) IS NULL"
 _INVALID = """
 SELECT 1 FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
 WHERE relname = %s AND indrelid = to_regclass(quote_ident(%s)) AND NOT indisvalid

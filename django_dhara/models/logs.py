@@ -1,10 +1,20 @@
-"""The logs of runs. See `logs/__init__.py` for the design."""
+"""The logs of runs. See `logs/__init__.py` for the design.
+
+The table also holds the warnings of tasks: each is a log of one line, with a negative number in place of a lease, and
+its kind in place of a logger. So they cost the task table nothing, and the previous release prunes and erases them too.
+"""
 
 from __future__ import annotations
 
 from django.db import models
 
 from django_dhara.models.bounds import readable
+from django_dhara.models.retention import PostgresExpression
+
+IS_WARNING, WARNING_KIND, WARNING_MESSAGE = "lease < 0", "(lines -> 0 ->> 3)", "(lines -> 0 ->> 4)"
+#: SQL for the lines of all warnings of a row of `dhara_task`, or NULL. OFFSET makes the planner use the primary key.
+WARNINGS_OF_TASK = f"""SELECT jsonb_agg(lines -> 0 ORDER BY claimed_at)
+FROM (SELECT * FROM dhara_log WHERE task_id = dhara_task.id OFFSET 0) AS own WHERE {IS_WARNING}"""
 
 
 class RunLog(models.Model):
@@ -26,6 +36,14 @@ class RunLog(models.Model):
         default_permissions = ()
         permissions = (("view_log", "Can view the logs of tasks"),)
         constraints = (readable("dhara_log_times", "claimed_at"),)
+        indexes = (
+            models.Index(
+                PostgresExpression(WARNING_KIND, placeholder="lease"),
+                models.F("claimed_at"),
+                name="dhara_log_warnings",
+                condition=models.Q(lease__lt=0),
+            ),
+        )
 
     def __str__(self) -> str:
         return f"log of run {self.lease} of {self.task_id}"

@@ -34,12 +34,14 @@ class PostgresExpression(models.Func):
     Other databases get a placeholder expression, so that migrations still run in projects that use a test backend.
     """
 
-    def __init__(self, sql: str, output_field: models.Field[Any, Any] | None = None) -> None:
+    def __init__(
+        self, sql: str, output_field: models.Field[Any, Any] | None = None, placeholder: str = "finished_at"
+    ) -> None:
         super().__init__(output_field=output_field or models.CharField())
-        self.sql = sql
+        self.sql, self.placeholder = sql, placeholder
 
     def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
-        return self.sql if connection.vendor == "postgresql" else "finished_at", ()
+        return self.sql if connection.vendor == "postgresql" else self.placeholder, ()
 
 
 class GinIndex(models.Index):

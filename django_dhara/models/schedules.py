@@ -5,12 +5,18 @@ A slot is a time at which a schedule is due, such as 3:00 on a particular day.
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Now
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import readable
+
+#: The `task_id` of a slot that was SKIPPED because no worker had started it in time. This is not an `Outcome` of its
+#: own, because the previous release would not be able to display that.
+MISSED_TASK = UUID(int=0)
 
 
 class Schedule(models.Model):
@@ -118,6 +124,11 @@ class Slot(models.Model):
             models.UniqueConstraint(name="dhara_slot_once", fields=("schedule_id", "slot")),
             readable("dhara_slot_times", "slot", "at"),
         )
+        indexes = (models.Index(name="dhara_slot_missed", fields=("at",), condition=Q(task_id=MISSED_TASK)),)
 
     def __str__(self) -> str:
         return f"{self.slot} of {self.schedule_id}"
+
+    @property
+    def is_missed(self) -> bool:
+        return self.task_id == MISSED_TASK

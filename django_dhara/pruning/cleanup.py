@@ -7,6 +7,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
+from django_dhara.models.logs import IS_WARNING, WARNING_MESSAGE
 
 #: The maximum number of rows that one statement deletes.
 BATCH = 5000
@@ -15,7 +16,7 @@ _DELETE = f"""/* dhara:delete_{{noun}}s */
 WITH gone AS (
     DELETE FROM dhara_{{noun}} WHERE ctid = ANY (ARRAY(
         SELECT own.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
-            SELECT ctid FROM dhara_{{noun}} WHERE task_id = given.id FOR UPDATE SKIP LOCKED) AS own
+            SELECT ctid FROM dhara_{{noun}} WHERE task_id = given.id AND NOT {{is_kept}} FOR UPDATE SKIP LOCKED) AS own
         LIMIT {BATCH}))
     RETURNING 1
 )
@@ -40,15 +41,21 @@ class TaskTable(NamedTuple):
     """The table `dhara_<noun>`, whose rows belong to tasks."""
 
     noun: str
+    #: An SQL condition for the rows that stay when their task is erased.
+    is_kept: str = "false"
 
     def delete(self, execute: Execute, ids: Sequence[UUID]) -> bool:
         """Delete one batch of these tasks' rows, and return whether more may remain."""
         if not ids:
             return False
-        return bool(execute(_DELETE.format(noun=self.noun), {"id": array(ids)})[0][0] >= BATCH)
+        return bool(execute(_DELETE.format(noun=self.noun, is_kept=self.is_kept), {"id": array(ids)})[0][0] >= BATCH)
 
 
-STEPS, LOGS = TaskTable("step"), TaskTable("log")
+#: Erasing only empties a warning's message. If one arrives at that very moment and keeps its message, it is deleted.
+_IS_KEPT_WARNING = f"""({IS_WARNING} AND (
+    SELECT {WARNING_MESSAGE} = '' OR metadata #> '{{dhara.options,erased}}' = 'false'
+    FROM dhara_task WHERE id = given.id) IS TRUE)"""
+STEPS, LOGS = TaskTable("step"), TaskTable("log", _IS_KEPT_WARNING)
 
 
 def delete_steps_and_logs(execute: Execute, ids: Sequence[UUID]) -> None:

@@ -15,6 +15,7 @@ from django_dhara.database.link_sql import IS_NEEDED, OPEN, has_link
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import private, rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.models.logs import IS_WARNING
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.pruning.cleanup import delete_steps_and_logs
 from django_dhara.pruning.pins import IS_PINNED
@@ -132,7 +133,11 @@ erased AS (
                              ((metadata -> '{OPTIONS_KEY}') - '{{{_ERASED_OPTIONS}}}'::text[])
                              || jsonb_build_object('{rare_options.IS_ERASED}', NOT {_KEEPS_ARGUMENTS}))
     WHERE id = ANY (ARRAY(SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED})) AND {SECTION} = 'erase'
-    RETURNING id
+    RETURNING id, {_KEEPS_ARGUMENTS} AS keeps_arguments
+),
+warnings AS (
+    UPDATE dhara_log SET lines = jsonb_set(lines, '{{0,4}}', '""')
+    WHERE task_id = ANY (ARRAY(SELECT id FROM erased WHERE NOT keeps_arguments)) AND {IS_WARNING}
 ),
 history AS (
     UPDATE dhara_attempt SET message = '', traceback = '' WHERE task_id = ANY (ARRAY(SELECT id FROM erased))

@@ -11,6 +11,8 @@ One run:
     timeouts.py          ends a run that has exceeded its timeout
     cutoff.py            ends the statements and transactions of a run that must stop
     isolation.py         cleans up between two runs
+    lost_writes.py       decides the outcome of a run that has left a transaction open
+    subtasks.py          adds subtasks, and notices if they are repeated
     forks.py             resets the signal handlers of a process that a function forks, and ends its pools
     lifeline.py          kills other processes when this one ends
     output.py            keeps `print()` working when nothing reads the output

@@ -25,6 +25,7 @@ from django_dhara.run.executors import (
     start_thread,
     try_mark_started,
 )
+from django_dhara.run.lost_writes import outcome_after_rollback
 from django_dhara.run.state import Run
 from django_dhara.run.sync_threads import BorrowedThread
 from django_dhara.states import HandedBack, Outcome
@@ -218,11 +219,11 @@ async def _start_coroutine(thread: BorrowedThread, run: Run) -> Outcome:
 async def call_coroutine(run: Run) -> Outcome:
     """Call an `async def` function, and release the connections that it has opened through `sync_to_async`."""
     thread = BorrowedThread()
-    outcome = await _call_with_thread(thread, run)
+    run.outcome = await _call_with_thread(thread, run)
     if thread.is_used:
         with suppress(asyncio.CancelledError):  # the function has ended, so there is nothing left to cancel
             await asyncio.wrap_future(_give_back(thread, run))
-    return outcome
+    return run.outcome
 
 
 async def _call_with_thread(thread: BorrowedThread, run: Run) -> Outcome:
@@ -241,14 +242,18 @@ async def _call_with_thread(thread: BorrowedThread, run: Run) -> Outcome:
 
 
 def _give_back(thread: BorrowedThread, run: Run) -> Future[None]:
-    """Release the connections of the run's thread once its last call has returned, and give the thread back."""
+    """Release the connections of the run's thread once its last call has returned, and give the thread back.
+
+    If that rolls writes back, `run.outcome` may change.
+    """
 
     def release_connections() -> None:
         function = run.claim.function
         try:
             if isolation.leave_event_loop(function):
                 sync_threads.replace_this_thread()
-            isolation.release_all(function, reuse=run.options.reuse_connections)
+            if (databases := isolation.release_all(function, reuse=run.options.reuse_connections)) and run.outcome:
+                run.outcome = outcome_after_rollback(run, run.outcome, databases)
         except BaseException:  # a connection failed to close; the run has ended either way
             log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
 

@@ -52,10 +52,12 @@ from django_dhara.run import (
 )
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
+from django_dhara.run.lost_writes import outcome_after_rollback
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, HandedBack, Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters, log_lines
+from django_dhara.telemetry.task_warnings import TaskWarning
 
 #: An idle child process closes its database connections after this many seconds, just like an idle thread.
 IDLE_SECONDS = 60.0
@@ -257,7 +259,8 @@ class Child:
         isolation.before_run()
         outcome = self._call_stoppable(run)
         run.has_left_loop = not self._keeps_loop and isolation.leave_event_loop(run.claim.function)
-        isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
+        if databases := isolation.after_run(run.claim.function, reuse=run.options.reuse_connections):
+            outcome = outcome_after_rollback(run, outcome, databases)
         self._restore_process_state()
         return outcome
 
@@ -303,6 +306,9 @@ class Child:
         if self._sender != threading.get_ident():
             self._send("log", run.claim.id.int, run.claim.lease, *line, is_urgent=False)
             interrupts.raise_after_logging()
+
+    def warn(self, run: Run, warning: TaskWarning) -> None:
+        self._send("warning", run.key, warning)
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import sync_to_async
 
 from django_dhara import results
-from django_dhara.compat import TaskContext, TaskError, task_backends
+from django_dhara.compat import TaskContext, TaskError
 from django_dhara.database.blocking import blocking
 from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.calls import encode_checkpoint, restore_call_if_possible
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import cutoff, interrupts
+from django_dhara.run.subtasks import add_subtasks
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.steps.running.step_methods import StepMethods
@@ -202,9 +203,7 @@ class Context(TaskContext, StepMethods):
         return self._add_parts(parts)
 
     def _add_parts(self, parts: Sequence[Call]) -> Sequence[results.TaskResult]:
-        backend: Any = task_backends[self._run.alias]
-        added: Sequence[results.TaskResult] = backend.add_parts(*self._run.key, parts)
-        return added
+        return add_subtasks(self._run, parts)
 
     async def aadd(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
         """Asynchronous version of `add()`."""
@@ -263,6 +262,7 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) 
         errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in history] + list(errors),
         worker_ids=[worker for _, _, worker in history] + [str(run.worker)],
         counted=claim.attempt,
+        warnings=run.warnings,
         corrected=rare_options.is_corrected(claim.metadata),
         **{"finished_at": None, **fields},
     )

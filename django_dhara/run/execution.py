@@ -53,6 +53,7 @@ from django_dhara.lifecycle import Ending
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
 from django_dhara.logs.scrubbing import scrub
+from django_dhara.logs.warn import warn
 from django_dhara.results import has_typed_value
 from django_dhara.run import backoff, deadlines, interrupts, unstarted
 from django_dhara.run.announcements import clear_locals
@@ -80,6 +81,7 @@ from django_dhara.steps import path
 from django_dhara.steps.running.step_methods import may_have_skipped_steps, steps_of
 from django_dhara.tasks import Task, positions, registry
 from django_dhara.telemetry import log_lines, tracing
+from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
     from django_dhara.steps.running.steps import Steps
@@ -400,6 +402,8 @@ def complete(run: Run, value: Any) -> Outcome:
     if warning := outcome.warning:
         log_fields = {"task_id": run.claim.id, "function": run.claim.function}
         log_lines.RESULT_CHANGED.log_throttled((run.claim.function, warning), change=warning, **log_fields)
+        kind = WarningKind.RESULT_LOST if outcome.reason else WarningKind.VALUE_CHANGED
+        warn(kind, f"The result was {warning}", run)
     return outcome
 
 
@@ -453,6 +457,7 @@ def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Ou
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):
             fields = {"task_id": run.claim.id, "function": run.claim.function, "step": refusal.step}
             log_lines.WAIT_CAUGHT.log_throttled(run.claim.function, exc_info=error, **fields)
+            warn(WarningKind.WAIT_CAUGHT, f"What it returned or raised after {refusal.step!r} was ignored.", run)
         run.exception = refusal
         return Snoozed(refusal.delay, refusal.step)
     if isinstance(refusal, StepError):

@@ -19,6 +19,7 @@ from types import TracebackType
 from django.urls import get_script_prefix, set_script_prefix
 
 from django_dhara.run import cutoff, execution, interrupts, isolation, stacks, stuck_handlers
+from django_dhara.run.lost_writes import outcome_after_rollback
 from django_dhara.run.state import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
@@ -274,8 +275,8 @@ def _call_on_this_thread(run: Run) -> Outcome:
         interrupts.stop_interrupting(run)
     run.ended = monotonic()
     run.has_left_loop = isolation.leave_event_loop(run.claim.function)
-    isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
-    return outcome
+    databases = isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)
+    return outcome_after_rollback(run, outcome, databases) if databases else outcome
 
 
 def start_function(call: Callable[[Run], Outcome], run: Run) -> Outcome:

@@ -17,7 +17,7 @@ import re
 import select
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import cache, lru_cache, partial, wraps
@@ -39,11 +39,13 @@ from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, commits, failover, spare_connections
+from django_dhara.logs.warn import warn
 from django_dhara.run import cutoff, interrupts
 from django_dhara.run.state import Run
 from django_dhara.signals import current_run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
+from django_dhara.telemetry.task_warnings import WarningKind
 
 #: A space or a comment, which may stand between any two words of SQL.
 _GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
@@ -152,6 +154,11 @@ def _warn_if_transaction_ended(connection: BaseDatabaseWrapper) -> None:
     if run and not run.cutoff and raw is not None and raw.pgconn.transaction_status == TransactionStatus.IDLE:
         function = run.claim.function
         log_lines.TRANSACTION_ENDED.log_throttled(function, function=function, database=connection.alias)
+        message = (
+            f"The function sent COMMIT or ROLLBACK inside an atomic block on {connection.alias!r}, so its writes may "
+            "have been repeated or lost. Remove that statement."
+        )
+        warn(WarningKind.TRANSACTION_ENDED, message, run)
 
 
 def _text_of(sql: Any) -> str:
@@ -388,30 +395,39 @@ def before_run() -> None:
             _discard(connection)
 
 
-def after_run(function: str, *, reuse: bool = False) -> None:
+def after_run(function: str, *, reuse: bool = False) -> Sequence[str]:
     """Undo any state that `function` left on this thread's connections. Log mistakes, such as an open transaction.
 
     Args:
         reuse: keep connections that are not persistent as spares; see `spare_connections.py`.
+
+    Returns:
+        The aliases of the databases in which writes were rolled back.
     """
     if _watching and not _thread_state.connected:
-        return
+        return ()
+    databases = []
     for connection in connections.all(initialized_only=True):
         try:
-            _close_if_changed(connection, function, reuse=reuse)
+            if _close_if_changed(connection, function, reuse=reuse):
+                databases.append(connection.alias)
             if reuse and connection.connection is not None and connection.settings_dict["CONN_MAX_AGE"] == 0:
                 _close_routinely(connection, partial(spare_connections.keep, connection))
             connection.close_if_unusable_or_obsolete()
             _detach(connection)  # that check counts as a use
         except Exception:
             _discard(connection)
+    return databases
 
 
-def release_all(function: str, *, reuse: bool) -> None:
+def release_all(function: str, *, reuse: bool) -> Sequence[str]:
     """Like `after_run`, but also release persistent connections, because this thread may stay idle for a long time."""
+    databases = []
     for connection in connections.all(initialized_only=True):
-        _release(connection, function, reuse=reuse)
+        if _release(connection, function, reuse=reuse):
+            databases.append(connection.alias)
         connection.queries_log.clear()
+    return databases
 
 
 def release_if_unchanged(function: str, *, reuse: bool) -> str:
@@ -446,19 +462,23 @@ def _restores_path(connection: Any) -> bool:
     return schemas is None or schemas == [name.strip(" '\"") for name in names]
 
 
-def _release(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:
+def _release(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> bool:
+    loses_writes = False
     try:
-        _close_if_changed(connection, function, reuse=reuse)
+        loses_writes = _close_if_changed(connection, function, reuse=reuse)
         if reuse and connection.connection is not None:
             _close_routinely(connection, partial(spare_connections.keep, connection))
         _force_close(connection)
     except Exception:
         _discard(connection)
+    return loses_writes
 
 
-def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> None:
+def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: bool) -> bool:
+    """Close the connection unless it is as good as new. Return whether that has rolled writes back."""
     _detach(connection)
     leftover_state = _describe_leftover_state(connection)
+    loses_writes = bool(leftover_state) and _has_uncommitted_writes(connection)
     if leftover_state:
         log_lines.CONNECTION_LEFT.log_throttled(
             (function, leftover_state, connection.alias),
@@ -473,6 +493,27 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: 
         if reuse:
             spare_connections.keep_or_end(connection)
         _force_close(connection)
+    return loses_writes
+
+
+#: `SELECT FOR UPDATE` gets a transaction id too, and an UPDATE of no rows gets the lock too. Only a write gets both.
+_WRITE_LOCKS = """/* dhara:has_written */
+SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+   AND mode NOT IN ('AccessShareLock', 'RowShareLock') AND pg_current_xact_id_if_assigned() IS NOT NULL
+"""
+
+
+def _has_uncommitted_writes(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the open transaction has writes or `on_commit` callbacks. If the database cannot tell, assume so."""
+    raw = _session(connection)
+    if raw is None or connection.run_on_commit:
+        return True
+    if raw.pgconn.transaction_status != TransactionStatus.INTRANS:
+        return bool(raw.pgconn.transaction_status != TransactionStatus.IDLE)
+    try:
+        return bool(raw.execute(_WRITE_LOCKS).rowcount)
+    except PsycopgError:
+        return True
 
 
 def close_all() -> None:

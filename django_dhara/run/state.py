@@ -21,6 +21,7 @@ from django_dhara.run import deadlines
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
 from django_dhara.tasks import Task, registry
+from django_dhara.telemetry.task_warnings import TaskWarning
 
 if TYPE_CHECKING:
     from django_dhara.run.cutoff import Usage
@@ -40,6 +41,9 @@ class Reporter(Protocol):
 
     def log(self, run: Run, line: Line) -> None:
         """Add a line to the run's log. This must not wait for the database."""
+
+    def warn(self, run: Run, warning: TaskWarning) -> None:
+        """Have a warning stored. This must not wait for the database."""
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Store a checkpoint, and block until it is stored.
@@ -153,6 +157,9 @@ class Run:
     steps: Steps | None = None
     #: The run's log, once the function has logged something.
     log: LogBuffer | None = None
+    warnings: tuple[TaskWarning, ...] = field(default=(), kw_only=True)
+    #: The hashes of the subtasks that earlier runs have added, once this run adds any.
+    earlier_parts: set[str] | None = field(default=None, kw_only=True)
     #: The exception that was being handled outside the function, as when `InlineBackend` runs it in an `except` block.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 

@@ -79,6 +79,11 @@ class Recurrence:
             slots = self._timing.newest(first - _MICROSECOND, until, max(self.missed, 1))
         return slots if self.missed else [slot for slot in slots if now - slot <= GRACE_PERIOD + self.jitter]
 
+    def dropped(self, first: datetime, now: datetime, due: Sequence[datetime], most: int) -> list[datetime]:
+        """Return the newest slots that `due()` has left out, given its arguments and its result."""
+        until = due[0] - _MICROSECOND if due else min(now, _utc_or_none(self.end) or now)
+        return self._timing.newest(first - _MICROSECOND, until, most) if first <= until else []
+
     def upcoming(self, moment: datetime) -> Iterator[datetime]:
         """Yield all slots after `moment`, in order."""
         slot = self.after(moment)

@@ -18,6 +18,7 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, rare_options
 from django_dhara.lifecycle.insert import CALLS, NewTask, column_parameters, insert_from_sql
+from django_dhara.models.schedules import MISSED_TASK
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.results import missing_task
 from django_dhara.schedules.define import Definition, decode_task_options, load_recurrence, next_slot_and_start
@@ -95,6 +96,8 @@ class StartedTask(NamedTuple):
 
 #: A schedule's history keeps all slots of the last `HISTORY_DAYS` days, and at least `HISTORY_SLOTS` slots.
 HISTORY_DAYS, HISTORY_SLOTS = 7, 100
+#: Of the slots that a schedule has missed in a row, the history gets only this many.
+MAX_MISSED_SLOTS = 10
 
 #: An SQL condition that is true if the task of the schedule's last slot, or of a later manual run, is unfinished.
 _IS_BUSY = """(
@@ -128,6 +131,7 @@ _INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id"
 #: - `wanted`: their slots. A schedule that lacks a row passes over them, since each task would die in the same way.
 #: - `keyed`: the unique tasks that obtained their key.
 #: - `taken`: inserts the slots. The table allows each slot only once, even if the server's clock is set back.
+#: - `missed`: records the slots that are too late to run.
 #: - `newest`: each schedule's latest slot that started a task.
 #: - `pruned`: deletes old slots from the history.
 _TICK = f"""/* dhara:tick */
@@ -159,6 +163,12 @@ taken AS (
     ON CONFLICT (schedule_id, slot) DO NOTHING
     RETURNING schedule_id, slot, task_id
 ),
+missed AS (
+    INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
+    SELECT id, slot, 'SKIPPED', '{MISSED_TASK}', statement_timestamp()
+    FROM held JOIN unnest(%(missed_of)s::bigint[], %(missed)s::timestamptz[]) AS late(id, slot) USING (id)
+    ON CONFLICT (schedule_id, slot) DO NOTHING
+),
 newest AS (
     SELECT DISTINCT ON (schedule_id) * FROM taken WHERE task_id IS NOT NULL ORDER BY schedule_id, slot DESC
 ),
@@ -177,8 +187,8 @@ pruned AS (
                       ORDER BY slot DESC OFFSET {HISTORY_SLOTS} LIMIT 1)
 ),
 inserted AS ({_INSERT_TASKS} RETURNING id, function, queue)
-SELECT id, function, queue FROM inserted
-UNION ALL SELECT NULL, NULL, NULL FROM (SELECT FROM held LIMIT 1) AS moved
+SELECT id, function, queue, NULL FROM inserted
+UNION ALL SELECT NULL, NULL, NULL, id FROM held
 """
 
 #: If the statement for a whole batch hits the lock timeout, up to this many schedules with unique tasks are retried
@@ -204,6 +214,7 @@ class _SlotPlan(NamedTuple):
     next_slot: datetime | None
     due_at: datetime | None
     now: datetime
+    missed: Sequence[datetime] = ()
 
     @property
     def is_unique(self) -> bool:
@@ -244,7 +255,8 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
         for slot in recurrence.due(to_utc(schedule.next_slot), now):
             rows[slot] = build_slot_row(schedule, TaskSlot(schedule.name, slot, previous), options, line=line, now=now)
             previous = slot
-        return _SlotPlan(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
+        missed = recurrence.dropped(to_utc(schedule.next_slot), now, list(rows), MAX_MISSED_SLOTS)
+        return _SlotPlan(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now, missed)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
         # This happens if another program wrote an invalid row or the function has changed. One broken schedule must not
         # stop the rest of the batch.
@@ -291,6 +303,8 @@ def _write_slots(
         "due_at": [plan.due_at for plan in plans],
         "of": [plan.schedule.id for plan in plans for _ in plan.rows],
         "slot": [slot for plan in plans for slot in plan.rows],
+        "missed_of": [plan.schedule.id for plan in plans for _ in plan.missed],
+        "missed": [slot for plan in plans for slot in plan.missed],
         "is_unique": [row.twin_key is not None for row in rows],
         "is_duplicate": [
             _is_duplicate_slot(slot, existing_tasks.get(row.twin_key or b""), plan.now)
@@ -302,9 +316,17 @@ def _write_slots(
     parameters |= column_parameters([*map(task_rows.new_task, rows)])
     parameters |= unique_keys.assignment_parameters(assignments, existing_tasks)
     returned_rows = execute(_TICK, {**parameters, "backend": backend, "parent": None})
+    _log_missed(plans, advanced={row[3] for row in returned_rows})
     return TickResult(
-        [StartedTask(*row) for row in returned_rows if row[0] is not None], has_advanced=bool(returned_rows)
+        [StartedTask(*row[:3]) for row in returned_rows if row[0] is not None], has_advanced=bool(returned_rows)
     )
+
+
+def _log_missed(plans: list[_SlotPlan], advanced: Collection[int]) -> None:
+    for plan in plans:
+        if plan.missed and (schedule := plan.schedule).id in advanced:
+            times = {"first": to_utc(schedule.next_slot), "last": plan.missed[-1]}
+            log_lines.SCHEDULE_MISSED.log_throttled(schedule.function, schedule=schedule.name, **times)
 
 
 def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None, now: datetime) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from functools import partial, reduce
 from operator import and_, or_
@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 from django.contrib.postgres.fields import ArrayField
-from django.db.models import BooleanField, Case, F, Func, Q, TextField, Value, When
+from django.db.models import BooleanField, Case, Exists, F, Func, OuterRef, Q, QuerySet, TextField, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import (
@@ -28,7 +28,8 @@ from django.db.models.lookups import (
 
 from django_dhara.access import redaction
 from django_dhara.encoding.user_text import JSON_WORDS
-from django_dhara.models import Worker
+from django_dhara.models import RunLog, Worker
+from django_dhara.models.logs import WARNING_KIND
 from django_dhara.models.tasks import OBJECTS
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
@@ -172,6 +173,12 @@ def match_objects(*names: str) -> Q:
     return Q(RawSQL(f"{OBJECTS} IS NOT NULL AND {OBJECTS} ?| %s::text[]", (list(names),), BooleanField()))  # noqa: S611 - the values are bound
 
 
+def find_warnings(kinds: Collection[str]) -> QuerySet[RunLog]:
+    """Return the warnings of these kinds. The query can use the index `dhara_log_warnings`."""
+    warnings, kind = RunLog.objects.filter(lease__lt=0), RawSQL(WARNING_KIND, (), TextField())  # noqa: S611 - a constant
+    return warnings if "any" in kinds else warnings.alias(kind=kind).filter(kind__in=kinds)
+
+
 def _match_function(value: language.Value) -> Q:
     plain = Q(function=value.text) | Q(function__endswith=f".{value.text}")
     return _match_name("function", value, plain, pattern=r"(^|\.){}$")
@@ -216,6 +223,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     "is": lambda value: _IS_CONDITIONS[value.text],
     "function": _match_function,
     "error": _match_error,
+    "warning": lambda value: Q(Exists(find_warnings([value.text]).filter(task_id=OuterRef("id")))),
     "fingerprint": _match_fingerprint,
     "key": _match_key,
     "priority": lambda value: _match_number(F("priority"), value.text),

@@ -31,6 +31,7 @@ from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText,
 from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
 from django_dhara.tasks import parameters
+from django_dhara.telemetry.task_warnings import WarningKind
 
 #: Size limits: the number of characters per search, terms per search, and values per term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
@@ -285,6 +286,11 @@ FIELDS: Mapping[str, Field] = {
     ),
     "queue": Field(_check_text, "-queue:email", gettext_lazy("the queue's name; a leading minus excludes it")),
     "error": Field(_check_text, "error:Timeout", gettext_lazy("part of the last error's class name, “any”, or “none”")),
+    "warning": Field(
+        _check_choice("warning", ("any", *WarningKind.values)),
+        "warning:any",
+        gettext_lazy("a kind of warning, or “any”"),
+    ),
     "after": Field(_check_time, "after:2h", gettext_lazy("enqueued after: 30m, 2h, 3d ago, 14:00, today, 2026-11-30")),
     "before": Field(_check_time, "before:2026-11-30", gettext_lazy("enqueued before")),
     "finished_after": Field(_check_time, "finished_after:30m", gettext_lazy("ended after")),

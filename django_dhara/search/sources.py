@@ -11,13 +11,20 @@ from datetime import UTC, datetime, timedelta
 from typing import Literal
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import BooleanField, F, Func, Q, Subquery
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
-from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id, match_objects
+from django_dhara.search.conditions import (
+    HELD_KINDS,
+    find_warnings,
+    find_worker_ids,
+    id_range,
+    looks_like_id,
+    match_objects,
+)
 from django_dhara.search.language import TEXT, Search, Term, is_id
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
@@ -89,6 +96,7 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
         or _source_by_object(search, tasks)
+        or _source_by_warning(search, tasks)
         or _source_by_state(search, tasks, alias, now, by_id=by_id)
         or Source((_filter_by_id_range(search, tasks, now),))
     )
@@ -150,6 +158,16 @@ def _source_by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
 def _source_by_object(search: Search, tasks: TaskQuerySet) -> Source | None:
     terms = search.of("object")
     source = _source_if_small((tasks.filter(match_objects(*terms[0].texts)),)) if terms else None
+    return source and replace(source, of_states=False)
+
+
+def _source_by_warning(search: Search, tasks: TaskQuerySet) -> Source | None:
+    if not (terms := search.of("warning")):
+        return None
+    # With IN instead of an array, the planner might walk through all tasks.
+    ids = Subquery(find_warnings(terms[0].texts).values("task_id"), template="ANY (ARRAY(%(subquery)s))")
+    is_listed = Func(F("id"), ids, arg_joiner=" = ", template="%(expressions)s", output_field=BooleanField())
+    source = _source_if_small((tasks.filter(is_listed),))
     return source and replace(source, of_states=False)
 
 

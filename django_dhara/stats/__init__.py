@@ -16,6 +16,7 @@ metrics take every fact and threshold that they share from this package.
     limit_backlog.py    the tasks that are held back by limits
     limits.py           the current state of limits, their keys and pauses
     held_problems.py    the rules for held tasks that need attention
+    warned.py           the tasks that have recently got a warning
     problems.py         the problems that need attention, most severe first
     attention_items.py  the class that represents one of these problems
     overview_data.py    combines all of the above for the overview page

@@ -15,7 +15,7 @@ Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
     "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
     "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", "not_rescued", "unhealthy",
-    held_problems.Reason,
+    "warned", "schedule_missed", held_problems.Reason,
 ]  # fmt: skip
 
 #: The maximum number of items of one kind that are listed individually.
@@ -37,7 +37,7 @@ class AttentionItem:
     function: str = ""
     #: The number of tasks, runs or workers. For a queue, the count is capped.
     number: int = 0
-    #: Tells apart items whose other fields are equal: a worker, a limit, a topic or the holder of a snapshot.
+    #: Tells apart items whose other fields are equal: a worker, a limit, a topic, a snapshot or a kind of warning.
     subject: str = ""
 
 
@@ -65,7 +65,7 @@ _OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
     "paused": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "failing": lambda more: ngettext("%s more function is failing.", "%s more functions are failing.", more),
     **dict.fromkeys(
-        ("schedule_late", "schedule_skipping", "schedule_dead"),
+        ("schedule_late", "schedule_skipping", "schedule_dead", "schedule_missed"),
         lambda more: ngettext(
             "%s more function has schedules that need attention.",
             "%s more functions have schedules that need attention.",
@@ -76,6 +76,7 @@ _OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
         get_args(held_problems.Reason),
         lambda more: ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", more),
     ),
+    "warned": lambda more: ngettext("%s more problem is not listed.", "%s more problems are not listed.", more),
     "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
     "snapshot": lambda more: ngettext(
         "%s more old snapshot is being held.", "%s more old snapshots are being held.", more

@@ -16,6 +16,7 @@ from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
 from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
 from django_dhara.stats.problems import Facts
 from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
+from django_dhara.stats.warned import count_recently_warned
 
 _Section = TypeVar("_Section")
 
@@ -82,8 +83,9 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     if range_ != RANGES["5m"]:
         recent_history = load_section(data.slow, "lately", lambda: aggregates.recent_history(alias, backend))
     overdue = load_section(data.slow, "leases", lambda: current.overdue_leases(alias, backend))
+    warned = load_section(data.slow, "warnings", lambda: count_recently_warned(alias, backend, range_.seconds))
     current_state = (data.standing, data.waiting, data.workers, dead_tasks, holders)
-    facts = Facts(now, range_, data.past, *current_state, recent_history, data.agenda, data.held, overdue)
+    facts = Facts(now, range_, data.past, *current_state, recent_history, data.agenda, data.held, overdue, warned)
     data.facts, data.attention = facts, problems.find_attention_items(facts)
     return data
 

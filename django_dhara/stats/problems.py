@@ -29,6 +29,8 @@ from django_dhara.stats.current import (
     WorkerInfo,
 )
 from django_dhara.stats.rules import FAILED_SHARE, failure_level, queue_problem
+from django_dhara.stats.warned import WarnedTasks
+from django_dhara.telemetry.task_warnings import MINOR_KINDS, describe_kind
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,7 @@ class Facts:
     held_tasks: Sequence[held_problems.HeldSummary] | None = None
     #: For each backend, the number of runs that nobody rescues, and the seconds since the first lease expired.
     overdue: Mapping[str, tuple[int, float]] | None = None
+    warned: Sequence[WarnedTasks] | None = None
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
@@ -92,6 +95,7 @@ def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
         _check_current_failures,
         _check_past_failures,
         _check_dead_tasks,
+        _check_warnings,
         _check_held_tasks,
         _check_schedules,
         _check_missing_workers,
@@ -283,6 +287,22 @@ def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[Atte
     )
 
 
+def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
+    for kind, function, number, first, is_capped in facts.warned or ():
+        message = ngettext(
+            "%(number)s task of %(function)s got a warning in %(range)s: %(title)s.",
+            "%(number)s tasks of %(function)s got a warning in %(range)s: %(title)s.",
+            number,
+        ) % {
+            "number": format_number(number) + "+" * is_capped,
+            "function": isolate_name(function),
+            "range": describe_range(facts.range),
+            "title": describe_kind(kind),
+        }
+        level: Level = "notice" if kind in MINOR_KINDS else "warning"
+        yield AttentionItem("warned", level, message, first, function=function, number=number, subject=kind)
+
+
 def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
     for backend, (number, seconds) in (facts.overdue or {}).items():
         if number:
@@ -445,6 +465,11 @@ _SCHEDULE_MESSAGES: dict[str, Callable[[int], str]] = {
         "The last tasks of %(number)s schedules of %(function)s, such as %(name)s, are dead.",
         number,
     ),
+    "missed": lambda number: ngettext(
+        "Schedule %(name)s missed a slot, because no worker started it in time.",
+        "%(number)s schedules of %(function)s, such as %(name)s, missed slots, because no worker started them in time.",
+        number,
+    ),
     "no_row": lambda number: ngettext(
         "Schedule %(name)s starts no tasks, because an argument refers to a deleted row.",
         "%(number)s schedules of %(function)s, such as %(name)s, start no tasks, because their arguments refer to "
@@ -459,6 +484,7 @@ _REMEDIES: dict[str, Callable[[], str]] = {
     "workers": lambda: _("Workers are running. Check their logs to see whether they have %(function)s."),
     "skipping": lambda: _("Check what the task is waiting for, or run the schedule less often."),
     "dead": lambda: _("Fix the cause, and retry them."),
+    "missed": lambda: _("Run it manually if its work is still needed."),
     "no_row": lambda: _("Change the arguments, or delete the schedule."),
 }
 

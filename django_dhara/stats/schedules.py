@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, skip_scan
 from django_dhara.events import topics
+from django_dhara.models.schedules import MISSED_TASK
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.stats.aggregates import LIMIT_SECONDS
@@ -95,10 +96,10 @@ class ScheduleProblem(NamedTuple):
     """A group of schedules that have the same function and the same problem.
 
     The reason is "late" if no worker has started their slot, "skipping" if they keep skipping slots because their last
-    task has not ended, and "dead" if their last tasks are DEAD.
+    task has not ended, "dead" if their last tasks are DEAD, and "missed" if a slot was too late to run.
     """
 
-    reason: Literal["late", "skipping", "dead"]
+    reason: Literal["late", "skipping", "dead", "missed"]
     backend: str
     function: str
     number: int
@@ -122,17 +123,26 @@ _LAST_TASK_DIED_AT = f"""(
         WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
         ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'))
 """
-#: Finds the schedules that are late, keep skipping slots or have dead tasks. Paused schedules are ignored.
+_RECENTLY_MISSED = f"""(
+    SELECT schedule_id, max(slot) AS slot FROM dhara_slot
+    WHERE task_id = '{MISSED_TASK}' AND at > statement_timestamp() - interval '1 day' GROUP BY schedule_id)"""
+#: A later run makes up for a missed slot, unless the schedule catches up on several, so that each has its own work.
+_MISSED_AT = """CASE WHEN missed.slot IS NOT NULL AND (makes_up > 1 OR NOT EXISTS (
+    SELECT FROM dhara_slot AS later WHERE later.schedule_id = schedule.id AND later.slot > missed.slot))
+    THEN missed.slot END"""
+#: Finds the schedules that are late, skip or miss slots, or have dead tasks. Paused schedules are ignored.
 _SCHEDULE_PROBLEMS = f"""/* dhara:stats_troubled_schedules */
 SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped,
        bool_or(has_failed) IS TRUE AS has_failed, lacks_row AND reason = 'dead' AS is_row_missing
 FROM (
     SELECT backend, function, name, {DUE_SINCE} AS due_at, due_at > {_LATEST_DUE} AS has_failed, last_slot, skipped,
-           {SCHEDULE_STATUS} AS status, {_LAST_TASK_DIED_AT} AS died_at, lacks_row
-    FROM dhara_schedule AS schedule, LATERAL (SELECT {LACKS_ROW} AS lacks_row OFFSET 0) AS cause
+           {SCHEDULE_STATUS} AS status, {_LAST_TASK_DIED_AT} AS died_at, lacks_row, {_MISSED_AT} AS missed_at
+    FROM dhara_schedule AS schedule LEFT JOIN {_RECENTLY_MISSED} AS missed ON missed.schedule_id = schedule.id,
+         LATERAL (SELECT {LACKS_ROW} AS lacks_row OFFSET 0) AS cause
     WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
 CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
-                           ('dead', died_at IS NOT NULL, died_at)) AS rule(reason, holds, since)
+                           ('dead', died_at IS NOT NULL, died_at),
+                           ('missed', missed_at IS NOT NULL, missed_at)) AS rule(reason, holds, since)
 WHERE holds GROUP BY reason, backend, function, is_row_missing ORDER BY min(since), function LIMIT {MAX_ROWS}
 """
 
@@ -217,6 +227,11 @@ class ScheduleOverview(NamedTuple):
     unheard: list[TopicActivity]
 
 
+_COUNTS_AND_NEXT = f"""/* dhara:stats_schedules */
+SELECT upcoming.*, counts.* FROM ({_SCHEDULES}) AS counts LEFT JOIN ({_NEXT}) AS upcoming ON true ORDER BY due_at, name
+"""
+
+
 def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
     """Read the overview's data on schedules and topics.
 
@@ -224,9 +239,10 @@ def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
     with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        rows = execute(_COUNTS_AND_NEXT, {"backend": backend})
         return ScheduleOverview(
-            count_schedules(execute, backend),
-            next_slots(execute, backend),
+            ScheduleCounts(*rows[0][2:]),
+            [UpcomingSlot(name, due_at) for name, due_at, *_ in rows if due_at],
             find_schedule_problems(execute, backend),
             find_unsubscribed_topics(execute, backend),
         )

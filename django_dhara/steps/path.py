@@ -35,10 +35,12 @@ from django_dhara.encoding import private
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import StepError
 from django_dhara.lifecycle import Claim
+from django_dhara.logs.warn import warn
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import BEFORE, step_name
 from django_dhara.steps.records import Record, display_name
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 
 #: The key of the note in the private part.
 KEY = "steps"
@@ -243,6 +245,7 @@ class StoredPath:
         log_lines.PATH_CHANGED.log_throttled(
             (claim.id, facts), task_id=claim.id, function=claim.function, action=action, change=facts
         )
+        warn(WarningKind.PATH_CHANGED, f"A replay {action} on another path. {facts}")
         return None
 
 

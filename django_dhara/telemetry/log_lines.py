@@ -325,6 +325,12 @@ REPORT_REFUSED = _worker_event(
     "report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s"
 )
 LOGS_DROPPED = _worker_event("logs.dropped", WARNING, "Could not store the logs of some runs: %(reason)s")
+WARNINGS_DROPPED = _worker_event("warnings.dropped", WARNING, "Could not store the warnings of some tasks: %(reason)s")
+SUBTASKS_REPEATED = _worker_event(
+    "run.subtasks_repeated",
+    WARNING,
+    "Task %(task_id)s (%(function)s) added subtasks that an earlier run had already added; give them idempotency keys",
+)
 TOKEN_LOST = _worker_event("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
 DATABASE_SKIPPED = _worker_event(
     "database.skipped", WARNING, "A lookup skipped the database '%(database)s', which is unavailable: %(reason)s"
@@ -541,6 +547,11 @@ SCHEDULE_MISLEADING = _task_event(
 )
 SCHEDULE_BROKEN = _worker_event(
     "schedule.broken", ERROR, "Schedule %(schedule)s could not enqueue its task and will be retried: %(reason)s"
+)
+SCHEDULE_MISSED = _worker_event(
+    "schedule.missed",
+    WARNING,
+    "Schedule %(schedule)s does not run its slots from %(first)s to %(last)s, because no worker started them in time",
 )
 LISTEN_WAITS = _worker_event("listen.waits", INFO, "Not listening for notifications yet: %(reason)s")
 LISTEN_LOST = _worker_event("listen.lost", WARNING, "The LISTEN connection was lost and will be reopened: %(reason)s")

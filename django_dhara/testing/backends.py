@@ -220,6 +220,11 @@ class MemoryBackend(QueueBackend):
             entry.parts += parts
         return results
 
+    def hash_parts(self, task: UUID, ids: Sequence[str] | None = None) -> set[str]:
+        parts = self.memory.find(task).parts if ids is None else map(self.memory.find, ids)
+        claims = (part.claim for part in parts if part.state is not State.CANCELED)
+        return {repr((claim.function, claim.payload, claim.idempotency_key, claim.metadata)) for claim in claims}
+
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         entry = self.memory.find(task)
         return {str(upstream.id): upstream.result for upstream in entry.after if str(upstream.id) in entry.inputs}

@@ -266,6 +266,9 @@ class _Records:
     def log(self, run: Run, line: object) -> None:
         """Do nothing. Tests read log records with `caplog` or `assertLogs()`."""
 
+    def warn(self, run: Run, warning: object) -> None:
+        """Do nothing. The warning is in `run.warnings`."""
+
     def checkpoint(self, run: Run, text: str) -> None:
         if run.lost:
             raise lease_lost_error(run)

@@ -44,8 +44,10 @@ from django_dhara.durations import parse_time_or_duration
 from django_dhara.errors import Suspended, TaskFailed, add_note
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
+from django_dhara.logs.warn import warn_after_commit
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, execution
+from django_dhara.run.lost_writes import outcome_after_rollback
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, Discarded, Failed, HandedBack, Outcome, Snoozed, State, StepKind, TimedOut
 from django_dhara.tasks.shards import expand
@@ -89,6 +91,8 @@ class Store(Protocol):
         """Run a synchronous function to completion."""
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None: ...
+
+    def store_warnings(self, run: Run) -> None: ...
 
     def now(self) -> datetime: ...
 
@@ -394,11 +398,17 @@ class Drain:
                 _call_hooks(run, shield)
                 if shield.will_roll_back:
                     run.claim.checkpoint = checkpoint
+            if shield.lost_writes:
+                run.outcome = outcome_after_rollback(run, _get_outcome(run), shield.lost_writes)
             self._store_reports(run)
             # Store the cancellation request after the run, so that the function cannot roll it back.
             if run.claim.cancel_requested:
                 self._store.request_cancel(run)
-        return run.settled or self._store.settle(run, _get_outcome(run))
+        state = run.settled or self._store.settle(run, _get_outcome(run))
+        if state is State.COMPLETED and not isinstance(run.outcome, Completed):
+            warn_after_commit(run, _get_outcome(run))
+        self._store.store_warnings(run)
+        return state
 
     def _call(self, run: SimulatedRun) -> None:
         run.started = monotonic()
@@ -438,6 +448,9 @@ class _BufferedReporter:
 
     def log(self, run: Run, line: object) -> None:
         """Do nothing. Tests read log records with `caplog` or `assertLogs()`."""
+
+    def warn(self, run: Run, warning: object) -> None:
+        """Do nothing. The warning is in `run.warnings`."""
 
     def checkpoint(self, run: Run, text: str) -> None:
         if run.lost:

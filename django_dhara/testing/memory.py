@@ -17,6 +17,7 @@ from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, t
 from django_dhara.encoding.calls import restore_call_if_possible, stored_result_of
 from django_dhara.encoding.payload import types_of
 from django_dhara.limits.keys import split_line
+from django_dhara.logs.warn import warn_after_commit
 from django_dhara.run import execution
 from django_dhara.signals import current_task
 from django_dhara.states import (
@@ -34,6 +35,7 @@ from django_dhara.states import (
     TimedOut,
 )
 from django_dhara.tasks.options import MAX_DELAY
+from django_dhara.telemetry.task_warnings import TaskWarning, with_warning
 from django_dhara.testing.memory_steps import StepTable, StoredStep
 from django_dhara.testing.plan import NEVER
 
@@ -81,6 +83,7 @@ class Entry:
     steps: StepTable = field(default_factory=StepTable, repr=False)
     called: dict[str, list[Entry]] = field(default_factory=dict, repr=False)
     parent_id: UUID | None = field(default_factory=current_task.get)
+    warnings: tuple[TaskWarning, ...] = ()
 
     @property
     def wait(self) -> StoredStep | None:
@@ -139,6 +142,7 @@ class Entry:
             errors=errors,
             reason=self.reason,
             erased=self.is_erased,
+            warnings=self.warnings,
             worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * has_current_attempt,
             return_value=stored_result_of(self.outcome),
             progress=json.loads(self.progress) if self.progress else None,
@@ -236,8 +240,10 @@ class Memory:
         if not run.is_atomic:
             return execution.execute(run)
         run.task = results.copy_task(cast("Task", run.task), atomic=False)
+        commits: list[bool] = []
         try:
             with transaction.atomic(using=run.options.database):
+                transaction.on_commit(lambda: commits.append(True), using=run.options.database)
                 outcome = execution.execute(run)
                 if isinstance(outcome, Completed):
                     # If the function caught a database error, Django would silently roll back the transaction. Raise an
@@ -246,13 +252,21 @@ class Memory:
                 else:
                     transaction.set_rollback(True, using=run.options.database)
         except Exception as error:  # noqa: BLE001 - on_commit callbacks are user code
-            outcome = execution.outcome_for_exception(run, error)
+            failure = execution.outcome_for_exception(run, error)
+            if not commits:
+                return failure
+            warn_after_commit(run, failure)
         return outcome
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:
         entry = self.find(run.claim.id)
         entry.progress = progress or entry.progress
         entry.claim = replace(entry.claim, checkpoint=checkpoint or entry.claim.checkpoint)
+
+    def store_warnings(self, run: Run) -> None:
+        for warning in run.warnings:
+            entry = self.find(run.claim.id)
+            entry.warnings = with_warning(entry.warnings, warning)
 
     def now(self) -> datetime:
         return timezone.now()

@@ -24,6 +24,7 @@ from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
+from django_dhara.logs.warning_store import store_warnings
 from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
 from django_dhara.pruning.retention import erase_all
 from django_dhara.results import TaskResult
@@ -150,6 +151,10 @@ class DatabaseStore:
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:
         lifecycle.store_reports(self._execute, [Report(run.claim.id, run.claim.lease, progress, checkpoint)])
+
+    def store_warnings(self, run: Run) -> None:
+        for warning in run.warnings:
+            store_warnings(self._execute, {run.claim.id: warning})
 
     def now(self) -> datetime:
         [[now]] = self._execute("SELECT statement_timestamp()", {})

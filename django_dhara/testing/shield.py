@@ -11,7 +11,7 @@ test has opened them, so that the function can use steps and `atomic(durable=Tru
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from types import TracebackType
@@ -48,6 +48,8 @@ class Shield:
     def __init__(self, function: str) -> None:
         self._function = function
         self._saved: list[_SavedTransaction] = []
+        #: After the call: the databases in which writes were rolled back, because a transaction was left open.
+        self.lost_writes: Sequence[str] = ()
 
     def __enter__(self) -> Self:
         for connection in connections.all(initialized_only=True):
@@ -75,11 +77,12 @@ class Shield:
                 saved.savepoint = saved.connection.savepoint()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self.lost_writes = [saved.connection.alias for saved in self._saved if saved.undo_open_block()]
         lost_aliases = [saved.connection.alias for saved in reversed(self._saved) if not saved.restore(self._function)]
         if not self._saved and any(
             _has_open_transaction(connection) for connection in connections.all(initialized_only=True)
         ):
-            isolation.after_run(self._function)
+            self.lost_writes = isolation.after_run(self._function)
         if lost_aliases:
             raise TransactionGone(
                 f"{self._function} ended the transaction of this test on {', '.join(lost_aliases)}: "
@@ -160,6 +163,25 @@ class _SavedTransaction:
                     raise
                 logger.exception("An on_commit() callback raised")
 
+    def undo_open_block(self) -> bool:
+        """Return whether the function has left a block open in which it may have written.
+
+        The test has written too, so a worker's check does not work here. But a savepoint that has changed or locked
+        rows holds a lock on its own transaction id, until it is rolled back.
+        """
+        connection = self.connection
+        if not self.is_left_open:
+            return False
+        if self.is_broken or connection.vendor != "postgresql" or connection.run_on_commit[self.hooks :]:
+            return True
+        locks = "SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
+        before = connection.connection.execute(locks).rowcount
+        try:
+            connection.savepoint_rollback(connection.savepoint_ids[self.depth] or str(self.savepoint))
+        except DatabaseError:  # the transaction is gone, which `restore()` reports
+            return True
+        return bool(connection.connection.execute(locks).rowcount < before)
+
     def restore(self, function: str) -> bool:
         """Restore the transaction as it was before the call. Returns False if it no longer exists."""
         connection = self.connection
@@ -204,5 +226,8 @@ def _as_test_block(block: Any) -> Any:
 
 
 def _has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
+    status = getattr(getattr(connection.connection, "info", None), "transaction_status", None)
+    if connection.autocommit and status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):  # after a raw BEGIN
+        return True
     is_open = connection.connection is not None
     return connection.in_atomic_block or (is_open and connection.autocommit != connection.settings_dict["AUTOCOMMIT"])

@@ -18,11 +18,13 @@ from uuid import UUID
 from django_dhara.conf import Options
 from django_dhara.errors import LeaseLost, TaskTimeout
 from django_dhara.lifecycle import Claim, Ending
+from django_dhara.logs import warn
 from django_dhara.run import cutoff, execution, stacks, timeouts
 from django_dhara.run.announcements import HeldException
 from django_dhara.run.state import Reporter, Run, Stop
 from django_dhara.states import Discarded, Failed, HandedBack, Outcome
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.claim.prefetch import Demand, Load, UnknownFunctions
 from django_dhara.worker.control.waker import Waker
 from django_dhara.worker.dispatcher import Dispatcher
@@ -311,6 +313,7 @@ class ClaimedRuns:
         for run in self._in_phase(*WITH_SLOT):
             executor = self.dispatcher.executor_of(run)
             log_lines.CLEANUP_CUT_SHORT.log(task_id=run.claim.id, function=run.claim.function)
+            warn.report(run, warn.new_warning(WarningKind.CLEANUP_UNFINISHED, "Its `finally` blocks may not have run."))
             self._end(run, _interruption(run))
             executor.stop(run)
 

@@ -13,7 +13,7 @@ Each write carries the run's lease number, so repeating it is harmless. There ar
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from logging import INFO
 from math import inf
@@ -29,11 +29,13 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Claim, Ending, SettleResult
+from django_dhara.logs.warn import new_warning, warn_after_commit
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
 from django_dhara.states import FINAL, Completed, Error, HandedBack, Snoozed, State
 from django_dhara.telemetry import counters, log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.settle.batch_size import BatchSize
 from django_dhara.worker.settle.settle_thread import Job, SettleThread
 
@@ -146,6 +148,7 @@ class Settler:
             self._reports.write(execute)
             # Progress cannot be stored once the task has ended, so an outcome waits until its progress is written.
             runs = [run for run in runs if run not in self._reports.skipped_runs]
+        self._reports.logs.warnings.write(execute)  # first, so that a caller who sees the outcome sees them too
         if atomic_runs := [run for run in runs if run.settled is not None]:
             self._on_results(atomic_runs, [SettleResult(run.settled) for run in atomic_runs])
         unsettled_runs = [run for run in runs if run in endings]
@@ -154,6 +157,7 @@ class Settler:
             worker=self._worker,
             endings=[endings[run] for run in unsettled_runs],
             max_interrupted=self._max_interrupted,
+            on_minimal=self._warn_of_lost_result,
         )
         if len(unsettled_runs) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
             self._jobs.append((now, unsettled_runs))
@@ -179,6 +183,11 @@ class Settler:
         if endings.count_timeout(run) >= MAX_TIMEOUTS:
             log_lines.OUTCOME_MINIMAL.log_throttled(run.claim.id, task_id=run.claim.id, exc_info=error)
             self._runs.replace_ending(run, endings[run].minimal())
+            self._warn_of_lost_result(endings[run])
+
+    def _warn_of_lost_result(self, ending: Ending) -> None:
+        if isinstance(ending.outcome, Completed):
+            self._reports.logs.warnings.add(ending.id, new_warning(WarningKind.RESULT_LOST, "The database refused it."))
 
     def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended_ids = []
@@ -266,8 +275,10 @@ class Settler:
             self._listener.handed_back(run.claim)
         elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
             self._listener.suspended(run.claim, ending.outcome.delay)
-        elif state is State.COMPLETED and (error := getattr(ending.outcome, "error", None)):
-            log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
+        elif state is State.COMPLETED and not isinstance(ending.outcome, Completed):
+            warn_after_commit(run, ending.outcome)
+            if error := getattr(ending.outcome, "error", None):
+                log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
         for event in stats.events_for_run(run, ending, state, run.alias):
             self._failed += event.what == "failed"
             self._recorder.add(event)
@@ -321,21 +332,34 @@ def _outcome_size(ending: Ending) -> int:
 
 
 def write_outcomes(
-    execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int
+    execute: Execute,
+    worker: UUID,
+    endings: Sequence[Ending],
+    *,
+    max_interrupted: int,
+    on_minimal: Callable[[Ending], None] = lambda ending: None,
 ) -> Iterator[SettleResult | Exception]:
     """Settle runs and yield the results in the order of `endings`.
 
     Each result is yielded as soon as it is known, so that a later failure does not lose it. If not even a minimal
     version of an outcome could be stored, the exception is yielded instead of a result.
+
+    Args:
+        on_minimal: called with each ending that was stored without its details.
     """
     try:
         results = _settle(execute, worker, endings, max_interrupted) if endings else []
     except UNSTORABLE_ERRORS as error:
         if len(endings) == 1:
-            yield _write_minimal(execute, worker, endings[0], error, max_interrupted=max_interrupted)
+            result = _write_minimal(execute, worker, endings[0], error, max_interrupted=max_interrupted)
+            if isinstance(result, SettleResult) and result.state:
+                on_minimal(endings[0])
+            yield result
         else:
             for ending in endings:
-                yield from write_outcomes(execute, worker, [ending], max_interrupted=max_interrupted)
+                yield from write_outcomes(
+                    execute, worker, [ending], max_interrupted=max_interrupted, on_minimal=on_minimal
+                )
         return
     yield from results
 

@@ -23,6 +23,7 @@ from django_dhara.models import AlertMessage, AlertState, Task
 from django_dhara.stats import AttentionItem
 from django_dhara.stats.attention_items import Kind
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
+from tests.support.logs import a_warning
 from tests.support.mail import parse
 from tests.support.minutes import a_minute
 from tests.support.rows import a_task, ago, an_attempt
@@ -377,3 +378,14 @@ def test_the_command_fails_if_nothing_is_configured(settings):
     settings.DHARA = {}
     with pytest.raises(CommandError, match="nobody to alert"):
         call_command("dhara_alert")
+
+
+def test_only_serious_warnings_cause_an_alert_which_links_to_their_tasks(webhook, admin_client):
+    a_warning(minor := a_task("COMPLETED"), kind="value_changed")
+    a_warning(task := a_task("COMPLETED"), "hunter2")
+    check()
+    [[incident]] = [body["began"] for body in webhook.posted]
+    assert "A replay took another path" in webhook.posted[0]["text"]
+    assert "hunter2" not in str(webhook.posted)
+    page = admin_client.get(incident["url"].removeprefix("https://shop.example.com"), follow=True).text
+    assert (str(task.id) in page, str(minor.id) in page) == (True, False)

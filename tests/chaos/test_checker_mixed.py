@@ -43,6 +43,7 @@ from tests.chaos.mixed.capabilities import (
     unhealthy,
     unique,
     wakeups,
+    warnings,
 )
 from tests.chaos.mixed.evidence import MixedEvidence
 
@@ -742,6 +743,13 @@ def a_task_without_a_timeout_is_interrupted(s, wrong):
 @breaks(cutoffs.a_run_that_has_ended_writes_nothing)
 def a_statement_commits_after_its_timeout(s, wrong):
     s.add("a", cutoffs.outlast).start("a").note("late write" if wrong else "effect", id="a", lease=1)
+
+
+@breaks(warnings.a_completed_task_has_its_warning_once)
+def a_warning_is_stored_on_another_task(s, wrong):
+    s.add("a", warnings.complain).start("a")
+    s.note("warning", task_id="b" if wrong else "a", lease=-1, lines=[[1, 0, "WARNING", "path_changed", "a"]])
+    s.end("a")
 
 
 @breaks(timeouts.every_run_takes_the_same_branch)

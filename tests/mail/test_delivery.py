@@ -11,6 +11,7 @@ from django.db import Error, OperationalError, connection, transaction
 from django.utils.log import AdminEmailHandler
 
 from django_dhara import revive
+from django_dhara.compat import task_backends
 from django_dhara.mail import EmailBackend, content
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
@@ -66,6 +67,8 @@ def test_only_the_deferred_recipients_are_retried(smtp, caplog):
     assert "example" not in str(row.checkpoint)
     assert f"{CY}: 550 No such user" in caplog.text
     assert (run_once().state, smtp.recipients) == ("COMPLETED", [[ANN], [BOB]])
+    [warning] = task_backends["default"].get_result(str(row.id)).warnings  # it outlasts the erased message
+    assert warning[:2] == ("recipients_refused", f"The mail server refused {CY}: 550 No such user")
 
 
 def test_a_message_that_reached_someone_is_not_dead_when_the_rest_is_refused(smtp):

@@ -4,6 +4,7 @@ from math import inf
 from time import monotonic
 from types import SimpleNamespace
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 from django.db import close_old_connections, transaction
@@ -109,11 +110,11 @@ def test_spares_do_not_pile_up_if_each_tenant_has_its_own_parameters(connection)
 )
 def test_sql_that_ends_an_atomic_block_is_reported(connection, caplog, monkeypatch, statement, count):
     # Only this module gets the fake run. If a worker has run in this process, its log handler needs a real one.
-    run = SimpleNamespace(claim=SimpleNamespace(function="shop.load"), cutoff=None)
+    run = SimpleNamespace(claim=SimpleNamespace(function="shop.load"), cutoff=None, warnings=(), reporter=Mock())
     monkeypatch.setattr(isolation, "current_run", SimpleNamespace(get=lambda: run))
     with connection.cursor() as cursor:
         cursor.execute("BEGIN; SELECT 1; COMMIT")
     assert caplog.text == ""
     with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
         cursor.execute(statement)
-    assert caplog.text.count("shop.load sent COMMIT or ROLLBACK inside an atomic block") == count
+    assert caplog.text.count("shop.load sent COMMIT or ROLLBACK inside an atomic block") == len(run.warnings) == count

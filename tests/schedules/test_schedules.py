@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 from django.db import transaction
 
-from django_dhara import Call, Unique, cancel, cron, every, schedules, task
+from django_dhara import Call, Unique, cancel, cron, every, schedules, stats, task
 from django_dhara.compat import InvalidTask
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
@@ -439,3 +439,29 @@ def test_a_worker_moves_the_future_slots_that_were_planned_in_another_time_zone(
     rows = Schedule.objects.exclude(source="CODE").order_by("id")
     assert [(row.next_slot.hour, row.due_at.hour) for row in rows] == [(18, 18), (3, 3), (3, 3), (3, 3)]
     assert not Task.objects.exists()
+
+
+def missed_levels():
+    attention = stats.overview("default", None, stats.RANGES["1h"]).attention
+    return [item.level for item in attention if item.kind == "schedule_missed"]
+
+
+@pytest.mark.parametrize(
+    ("missed", "dropped", "levels"), [("none", 3, ["warning"]), ("latest", 2, []), (2, 1, ["warning"]), ("all", 0, [])]
+)
+def test_dropped_slots_are_recorded_and_need_attention_unless_made_up_for(
+    admin_client, caplog, missed, dropped, levels
+):
+    schedule = schedules.set("hourly", every(hours=1, missed=missed), add.bind(1))
+    run(schedule.next_slot + 2.5 * HOUR)
+    assert [slot.is_missed for slot in Slot.objects.order_by("slot")] == [True] * dropped + [False] * (3 - dropped)
+    assert caplog.text.count("no worker started them in time") == bool(dropped)
+    assert admin_client.get(f"/admin/dhara/schedule/{schedule.id}/change/").text.count("Missed: no worker") == dropped
+    assert missed_levels() == levels
+
+
+def test_a_long_gap_is_recorded_in_part_and_needs_attention_until_the_next_run(db):
+    at = schedules.set("hourly", every(hours=1, missed="none"), add.bind(1)).next_slot
+    run(at + 99.5 * HOUR)
+    assert (Slot.objects.count(), missed_levels()) == (tick.MAX_MISSED_SLOTS, ["warning"])
+    assert (len(run(at + 100 * HOUR)), missed_levels()) == (1, [])

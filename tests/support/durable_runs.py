@@ -55,7 +55,7 @@ def claim(execute=here, worker=WORKER, queues=()):
     """Claim the next task, and return its run, or None."""
     backend, wanted = task_backends["default"], lifecycle.QueueSelection("default", queues)
     for claimed in lifecycle.claim(execute, "default", wanted, worker, limit=1, suspects=1, lease_seconds=60).claims:
-        reporter = SimpleNamespace(reports=[])
+        reporter = SimpleNamespace(reports=[], warn=lambda run, warning: None)
         reporter.progress = lambda run, text: run.reporter.reports.append(text)
         return Run(claimed, worker, type(backend), "default", backend.settings, reporter, lease_ends=inf)
     return None

@@ -2,7 +2,10 @@
 
 from django.db.models.functions import Now
 
+from django_dhara.database import sql
+from django_dhara.logs.warning_store import store_warnings
 from django_dhara.models import RunLog
+from django_dhara.telemetry.task_warnings import TaskWarning
 
 
 def a_log(task, *messages, lease=1, level="INFO", **columns):
@@ -16,3 +19,7 @@ def a_log(task, *messages, lease=1, level="INFO", **columns):
 def logged(task):
     """The messages of each stored log of a task, by lease."""
     return {log.lease: [line[4] for line in log.lines] for log in RunLog.objects.filter(task_id=task.id)}
+
+
+def a_warning(task, message="details", kind="path_changed"):
+    store_warnings(sql.on("default"), {task.id: TaskWarning(kind, message, None)})

@@ -69,7 +69,7 @@ def test_a_new_database_gets_the_same_schema_in_one_step(migrated):
 @pytest.mark.thorough
 def test_a_new_database_can_go_back_to_the_previous_format_and_forward_again(migrated):
     catalog, steps = migrated(schema.SQUASHED_MIGRATION, schema.REQUIRED_MIGRATION)
-    assert (steps, catalog) == (REPLACED[22:], migrated()[0])
+    assert (steps, catalog) == (schema.migration_names()[22:], migrated()[0])
 
 
 @pytest.mark.slow

@@ -123,11 +123,14 @@ def format_last_run(row: Any, site: str | None) -> SafeString | str:
 def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
     """Format a past run of the schedule (a `Slot` row) for the template."""
     kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
+    label, no_task = outcome.row.get_outcome_display(), _("deleted") if outcome.row.task_id else "–"
+    if outcome.row.is_missed:
+        kind, icon, label, no_task = "pending", "▲", _("Missed: no worker started it in time"), "–"
     return {
         "when": relative_time_html(outcome.row.slot, row.now),
         "exact": exact_time(outcome.row.slot),
-        "outcome": colored_label(kind, icon, outcome.row.get_outcome_display()),
-        "task": task_badge(site, outcome.task) if outcome.task else (_("deleted") if outcome.row.task_id else "–"),
+        "outcome": colored_label(kind, icon, label),
+        "task": task_badge(site, outcome.task) if outcome.task else no_task,
         "late": _format_lateness(outcome.late),
     }
 

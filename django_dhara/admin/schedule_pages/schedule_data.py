@@ -128,7 +128,7 @@ def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
 
 
 def _lateness(schedule: Any, row: Slot) -> timedelta | None:
-    if row.outcome == Slot.Outcome.BY_HAND:
+    if row.outcome == Slot.Outcome.BY_HAND or row.is_missed:
         return None
     delay = row.at - row.slot
     with suppress(ValueError):

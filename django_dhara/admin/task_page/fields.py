@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.access import reasons
+from django_dhara.access import logs, reasons
 from django_dhara.admin import links
 from django_dhara.admin.calls import ShownCall
 from django_dhara.admin.queue_pages import queue_data
@@ -39,6 +39,7 @@ from django_dhara.admin.text import (
 from django_dhara.states import State
 from django_dhara.tasks import registry
 from django_dhara.tasks.scopes import without_scope
+from django_dhara.telemetry.task_warnings import MINOR_KINDS, describe_kind
 
 #: Attempts that all fail within this time do not outlast even a short outage.
 SHORT_RETRY_SECONDS = 60
@@ -95,6 +96,7 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "documents": [document for document in scene.documents if document.name != "payload"],
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
+        "warnings": [_format_warning(scene, warning) for warning in logs.display_warnings(scene.task)],
         "short_retries": _describe_short_retries(scene),
         "is_erased": own_retention(scene.task).erased,
         "children": [
@@ -133,6 +135,18 @@ def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
         pieces=tracebacks.split_traceback(attempt.trace, data.task.function),
         left_out=max(attempt.trace_size - len(attempt.trace), 0),
     )
+
+
+def _format_warning(data: TaskData, warning: logs.DisplayedWarning) -> dict[str, Any]:
+    message, _newline, traceback_text = (warning.message or "").partition("\n")
+    return {
+        "title": describe_kind(warning.kind),
+        "is_minor": warning.kind in MINOR_KINDS,
+        "is_hidden": warning.message is None,
+        "when": exact_time_html(warning.at, data.now),
+        "message": visible_lines(message),
+        "pieces": traceback_text and tracebacks.split_traceback(traceback_text, data.task.function),
+    }
 
 
 def _task_link(data: TaskData, id_: Any, path: str) -> SafeString | str:

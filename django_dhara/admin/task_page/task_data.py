@@ -30,6 +30,7 @@ from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
+from django_dhara.results import with_warnings
 from django_dhara.search import flow
 from django_dhara.states import QUEUED
 from django_dhara.steps import waiting
@@ -133,7 +134,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length and the truncated text of each large column."""
     texts = {name: displayed_text(name) for name in DOCUMENTS}
     truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
-    return queryset.defer(*LARGE_COLUMNS).annotate(
+    return with_warnings(queryset.defer(*LARGE_COLUMNS)).annotate(
         **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.ANNOTATIONS,

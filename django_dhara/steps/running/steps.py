@@ -30,6 +30,7 @@ from django_dhara.errors import (
     TaskCanceled,
     TaskFailed,
 )
+from django_dhara.logs.warn import warn
 from django_dhara.run.interrupts import raise_if_due
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import differences, failures, path, values
@@ -39,6 +40,7 @@ from django_dhara.steps.running.decision import Block, Decision
 from django_dhara.steps.running.step_failures import Failures
 from django_dhara.steps.store import is_test
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -223,6 +225,7 @@ class Steps:
             claim = self.run.claim
             fields = {"task_id": claim.id, "function": claim.function, "step": name, "change": loss}
             log_lines.STEP_VALUE_CHANGED.log_throttled((claim.function, loss), **fields)
+            warn(WarningKind.VALUE_CHANGED, f"In the stored value of {name!r}, {loss}.", self.run)
 
     def sleep(self, name: str, seconds: float) -> None:
         """See `Context.sleep`."""

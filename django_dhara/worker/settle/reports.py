@@ -19,6 +19,7 @@ from django_dhara.logs.writer import LogWriter
 from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import TaskWarning
 from django_dhara.worker.control.waker import NEVER, NOW
 
 #: A run with `confirms_start` waits at most this long for its start to be recorded.
@@ -83,6 +84,10 @@ class Reports:
     def log(self, run: Run, line: Line) -> None:
         self.logs.add(run, line)
         interrupts.raise_after_logging()
+
+    def warn(self, run: Run, warning: TaskWarning) -> None:
+        self.logs.warnings.add(run.claim.id, warning)
+        self._wake()
 
     def checkpoint(self, run: Run, text: str) -> None:
         report = _PendingReport(run, text)

@@ -45,10 +45,13 @@ BEGIN
     INSERT INTO chaos_note (kind, fields) VALUES (TG_ARGV[0], coalesce(to_jsonb(NEW), to_jsonb(OLD)));
     RETURN NULL;
 END $$;
-CREATE TRIGGER chaos_note AFTER INSERT ON dhara_slot FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
+CREATE TRIGGER chaos_note AFTER INSERT ON dhara_slot FOR EACH ROW
+    WHEN (NEW.task_id IS DISTINCT FROM '00000000-0000-0000-0000-000000000000' AND {_WITH_SNAPSHOT})
     EXECUTE FUNCTION chaos_note('slot');
-CREATE TRIGGER chaos_note AFTER INSERT OR UPDATE ON dhara_log FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
+CREATE TRIGGER chaos_note AFTER INSERT OR UPDATE ON dhara_log FOR EACH ROW WHEN (NEW.lease > 0 AND {_WITH_SNAPSHOT})
     EXECUTE FUNCTION chaos_note('log');
+CREATE TRIGGER chaos_warning AFTER INSERT ON dhara_log FOR EACH ROW WHEN (NEW.lease < 0 AND {_WITH_SNAPSHOT})
+    EXECUTE FUNCTION chaos_note('warning');
 CREATE TRIGGER chaos_deleted AFTER DELETE ON dhara_log FOR EACH ROW WHEN ({_WITH_SNAPSHOT})
     EXECUTE FUNCTION chaos_note('log deleted');
 """

@@ -26,6 +26,7 @@ from django_dhara.operate.transitions import revive_all
 from django_dhara.run.state import Stop
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
+from tests.defaults.rows.open_transactions import leave_open
 from tests.support.admin import page_of
 from tests.support.rows import a_task, ago
 from tests.support.sentry import listening
@@ -768,3 +769,9 @@ def test_a_retry_for_the_crash_of_another_task_counts_as_a_retry(app):
     pass_on.delay()
     run_all(include_scheduled=True)
     assert seen == [0, 1, 2]
+
+
+def test_an_open_transaction_does_not_fail_the_task_under_the_new_defaults(new_defaults, app):
+    app.task(name="leave_open")(lambda: leave_open.func(True)).delay()
+    [result] = run_all()
+    assert (result.state, result.warnings[0].kind) == ("COMPLETED", "writes_lost")

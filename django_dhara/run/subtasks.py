@@ -1,0 +1,41 @@
+"""Adds the subtasks of a run, and notices if an earlier run of the same task has already added them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+from django_dhara.compat import task_backends
+from django_dhara.logs.warn import warn
+from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
+
+if TYPE_CHECKING:
+    from django_dhara.backend import QueueBackend
+    from django_dhara.results import TaskResult
+    from django_dhara.run.state import Run
+    from django_dhara.tasks import Call
+
+_REPEATED = (
+    "An earlier run had already added subtasks with the same function and arguments, so their work is done twice. "
+    "Give them idempotency keys, or add them in an atomic task or step."
+)
+
+
+def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
+    backend, claim = cast("QueueBackend", task_backends[run.alias]), run.claim
+    if run.earlier_parts is None:
+        run.earlier_parts = backend.hash_parts(claim.id) if claim.lease > 1 and not run.is_atomic else set()
+    added = backend.add_parts(*run.key, calls)
+    if run.earlier_parts and not _is_in_new_step(run):
+        new_ids = [result.id for result in added if not result.duplicate]
+        if run.earlier_parts & backend.hash_parts(claim.id, new_ids):
+            run.earlier_parts = set()
+            log_lines.SUBTASKS_REPEATED.log_throttled(claim.function, task_id=claim.id, function=claim.function)
+            warn(WarningKind.SUBTASKS_REPEATED, _REPEATED, run)
+    return added
+
+
+def _is_in_new_step(run: Run) -> bool:
+    """Whether a step runs for the first time. Two steps may add equal calls on purpose, such as reminders."""
+    return bool(run.steps and run.steps.active) and run.claim.attempt == 1 and not run.claim.interrupted

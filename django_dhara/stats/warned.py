@@ -1,0 +1,51 @@
+"""Counts the tasks that have recently got a warning."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import NamedTuple
+
+from django_dhara.database import sql
+from django_dhara.models.logs import IS_WARNING, WARNING_KIND
+from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.telemetry.task_warnings import WarningKind
+
+#: Only this many of the newest warnings of each kind are read, so a flood of one kind cannot hide another.
+MAX_WARNINGS = 1000
+
+
+class WarnedTasks(NamedTuple):
+    """The tasks of one function that have one kind of warning."""
+
+    kind: str
+    function: str
+    number: int
+    first: datetime
+    #: True if older warnings of this kind were not read.
+    is_capped: bool
+
+
+_RECENTLY_WARNED = f"""/* dhara:stats_warned */
+SELECT kind, function, count(DISTINCT task_id), min(claimed_at), bool_or(is_capped)
+FROM unnest(%(kinds)s::text[]) AS kind
+CROSS JOIN LATERAL (
+    SELECT *, count(*) OVER () = {MAX_WARNINGS} AS is_capped FROM (
+        SELECT task_id, claimed_at FROM dhara_log
+        WHERE {IS_WARNING} AND {WARNING_KIND} = kind
+          AND claimed_at > statement_timestamp() - make_interval(secs => %(seconds)s)
+        ORDER BY claimed_at DESC LIMIT {MAX_WARNINGS}) AS newest) AS warning
+CROSS JOIN LATERAL (SELECT function, backend FROM dhara_task WHERE id = warning.task_id OFFSET 0) AS task
+WHERE %(backend)s::text IS NULL OR backend = %(backend)s
+GROUP BY kind, function
+"""
+
+
+def count_recently_warned(alias: str, backend: str | None, seconds: float) -> list[WarnedTasks]:
+    """Count the tasks that have got a warning in the last `seconds`.
+
+    Raises:
+        TooSlow: the query takes longer than `LIMIT_SECONDS`.
+    """
+    parameters = {"kinds": WarningKind.values, "backend": backend, "seconds": seconds}
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        return [WarnedTasks(*row) for row in execute(_RECENTLY_WARNED, parameters)]

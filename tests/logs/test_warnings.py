@@ -1,0 +1,131 @@
+"""How warnings are stored, found, shown and removed."""
+
+from uuid import uuid4
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from django_dhara import search, stats
+from django_dhara.access.logs import list_logs
+from django_dhara.compat import task_backends
+from django_dhara.database import sql
+from django_dhara.database.session import Busy
+from django_dhara.logs import store, warning_store
+from django_dhara.logs.warn import new_warning
+from django_dhara.models import RunLog, Task
+from django_dhara.operate.transitions import copy_all
+from django_dhara.pruning.cleanup import LOGS, Orphans
+from django_dhara.search import sources
+from django_dhara.stats import warned
+from django_dhara.telemetry.task_warnings import WarningKind
+from tests.support.api import Api, a_secret
+from tests.support.logs import a_warning
+from tests.support.rows import WORKER, a_task, ago
+
+pytestmark = pytest.mark.django_db
+ERASED = {"dhara.options": {"erased": True}}
+
+
+def messages():
+    return [log.lines[0][4] for log in RunLog.objects.filter(lease__lt=0).order_by("claimed_at")]
+
+
+def test_a_task_keeps_five_of_each_kind_across_runs():
+    task = a_task()
+    for message in "aabcdefg":
+        a_warning(task, message)
+    a_warning(task, "other", "result_lost")
+    assert messages() == [*"abcdg", "other"]
+
+
+def test_warnings_are_neither_listed_nor_trimmed_as_logs():
+    a_warning(task := a_task(lease=30), "kept")
+    entries = [store.Entry(task.id, lease, 1, timezone.now(), True, False, "[]", 0) for lease in range(1, 20)]
+    store.store(sql.on("default"), WORKER, entries)
+    assert (messages(), len(list_logs("default", task.id))) == (["kept"], store.MAX_RUNS)
+
+
+def test_a_copy_starts_without_warnings():
+    a_warning(task := a_task("DEAD"))
+    copy_all(sql.on("default"), {task.id: (copy := uuid4())})
+    assert [len(task_backends["default"].get_result(str(id_)).warnings) for id_ in (task.id, copy)] == [1, 0]
+
+
+def test_no_text_outlives_its_task_or_its_erasure():
+    late, racing, deleted = a_task("COMPLETED", metadata=ERASED), a_task("COMPLETED"), a_task("COMPLETED")
+    for task in late, racing, deleted:
+        a_warning(task, "secret")
+    Task.objects.filter(id=racing.id).update(metadata=ERASED)
+    deleted.delete()
+    Orphans(LOGS, 10)(sql.on("default"))
+    assert messages() == [""]
+
+
+def test_a_busy_table_delays_warnings_and_the_backlog_is_limited(monkeypatch, caplog):
+    def busy(statement, parameters):
+        raise Busy("locked")
+
+    monkeypatch.setattr(warning_store, "MAX_BACKLOG_TASKS", 2)
+    writer, first = warning_store.WarningWriter(), a_task()
+    for task, message in zip((first, first, a_task(), a_task()), "abcd", strict=True):
+        writer.add(task.id, new_warning(WarningKind.PATH_CHANGED, message))
+    writer.write(busy)
+    writer.finish(sql.on("default"))
+    assert (sorted(messages()), writer.pending) == ([*"abc"], {})
+    assert "too many are waiting" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("setting", "shown"),
+    [
+        ({}, "<b>hunter2"),
+        ({"REDACT_LOGS": "tests.app.warned.hide_password"}, "<b>***"),
+        ({"REDACT": "tests.app.warned.hide_password"}, None),
+    ],
+)
+def test_the_page_and_the_api_redact_warnings(admin_client, settings, setting, shown):
+    settings.DHARA = setting
+    a_warning(task := a_task("COMPLETED"), "<b>hunter2")
+    page = admin_client.get(f"/admin/dhara/task/{task.id}/change/").text
+    assert "A replay took another path" in page
+    assert (shown or "The details are hidden").replace("<b>", "&lt;b&gt;") in page
+    assert ("hunter2" in page) == (not setting)
+    [warning] = Api(a_secret()).get(f"/tasks/{task.id}").json()["warnings"]
+    assert (warning["kind"], warning["message"]) == ("path_changed", shown)
+
+
+def test_the_search_and_the_api_find_them():
+    changed, lost, plain = a_task("COMPLETED"), a_task("DEAD"), a_task()
+    a_warning(changed)
+    a_warning(changed, "again")
+    a_warning(lost, kind="result_lost")
+    for text, tasks in {
+        "warning:any": [changed, lost],
+        "warning:result_lost,writes_lost": [lost],
+        "warning:any state:completed": [changed],
+        "-warning:any": [plain],
+    }.items():
+        assert sorted(search.page("default", search.parse(text), size=10).ids) == sorted(task.id for task in tasks)
+    api = Api(a_secret())
+    assert [len(api.get(f"/tasks?has_warnings={value}").json()["tasks"]) for value in ("true", "false")] == [2, 1]
+
+
+def test_finding_them_uses_the_index():
+    with connection.cursor() as cursor:
+        cursor.execute("""INSERT INTO dhara_log
+                (task_id, lease, attempt, claimed_at, is_complete, has_failed, total, lines)
+            SELECT gen_random_uuid(), 1, 1, now(), true, true, 0, '[]' FROM generate_series(1, 3000)""")
+    [tasks] = sources.choose_source(search.parse("warning:any"), "default", timezone.now()).parts
+    with sql.time_limit("default", 30, **sources.USE_INDEXES) as execute:
+        counts = execute(f"EXPLAIN {warned._RECENTLY_WARNED}", {"kinds": ["a"], "backend": None, "seconds": 60})
+        for plan in tasks.explain(), str(counts):
+            assert "dhara_log_warnings" in plan
+            assert "Index Cond: (id = " in plan
+
+
+def test_only_recent_warnings_need_attention():
+    a_warning(a_task())
+    RunLog.objects.update(claimed_at=ago(7200))
+    for name, expected in ("1h", []), ("24h", ["warned"]):
+        assert [item.kind for item in stats.overview("default", None, stats.RANGES[name]).attention] == expected

@@ -1,0 +1,100 @@
+"""What a run notices becomes a warning of its task, with the database and in memory."""
+
+import pytest
+
+from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES
+from django_dhara.testing import run_all, run_one
+from tests.app import warned
+from tests.app.models import Note
+from tests.defaults.rows.open_transactions import leave_open
+
+INSERT = "INSERT INTO app_note (text) VALUES ('lost')"
+
+
+@pytest.fixture(params=["database", "memory"])
+def either(request, db):
+    if request.param == "memory":
+        request.getfixturevalue("dhara_manual")
+
+
+def kinds(result):
+    run_all(skip_sleeps=True)
+    result.refresh()
+    return [warning.kind for warning in result.warnings]
+
+
+def test_a_failed_callback_leaves_its_traceback_and_is_not_retried(either):
+    result = warned.pay.enqueue()
+    assert (kinds(result), result.state) == (["failed_after_commit"], "COMPLETED")
+    assert "in notify_warehouse" in result.warnings[0].message
+    assert Note.objects.get().text == "paid"
+
+
+def test_a_replay_on_another_path(either):
+    assert kinds(warned.ship.enqueue()) == ["path_changed"]
+
+
+def test_a_result_that_is_lost_or_changed(either):
+    results = map(warned.give.enqueue, ("object", "nan", "none"))
+    assert list(map(kinds, results)) == [["result_lost"], ["value_changed"], []]
+
+
+def test_only_subtasks_that_an_earlier_run_has_added_count_as_repeated(either):
+    assert kinds(warned.fan_out.enqueue()) == ["subtasks_repeated"]
+    assert kinds(warned.fan_out.enqueue(key="once")) == []
+    assert kinds(warned.fan_out.enqueue(continues=True)) == []
+    assert kinds(warned.fan_out.enqueue(has_tenants=True)) == []
+    assert kinds(result := warned.remind.enqueue()) == []
+    assert result.state == "COMPLETED"
+
+
+def test_warnings_are_limited_in_number_and_size(either):
+    kinds(result := warned.complain.enqueue(*"aabcdefg", "x" * 50_000))
+    *first, last = (warning.message for warning in result.warnings)
+    assert first == [*"abcd"]
+    assert 1000 < len(last) <= MAX_MESSAGE_BYTES
+
+
+def test_warnings_are_scrubbed(db, settings):
+    settings.DHARA = {"SCRUB": "tests.app.warned.hide_password"}
+    for result in warned.pay.enqueue(), warned.complain.enqueue("hunter2"):
+        assert kinds(result)
+        assert "hunter2" not in result.warnings[0].message
+
+
+def test_erasing_leaves_only_the_kind(either):
+    result = warned.pay.using(erase=True).enqueue()
+    assert (kinds(result), result.warnings[0].message) == (["failed_after_commit"], "")
+
+
+def test_an_open_block_is_noticed_inside_the_transaction_of_a_test(either):
+    assert [kinds(leave_open.enqueue(writes)) for writes in (True, False)] == [["writes_lost"], []]
+
+
+@pytest.mark.parametrize(
+    ("statements", "loses"),
+    [
+        ([INSERT], True),
+        ([INSERT, "SELECT 1 / 0"], True),
+        (["SELECT FROM app_note FOR UPDATE"], False),
+        (["DELETE FROM app_note WHERE false"], False),
+    ],
+)
+def test_only_writes_count_as_lost(commits, statements, loses):
+    Note.objects.create()
+    assert kinds(warned.send_sql.enqueue("BEGIN", *statements)) == ["writes_lost"] * loses
+
+
+def test_a_dropped_callback_counts_as_a_lost_write(commits):
+    assert kinds(warned.leave_callback.enqueue()) == ["writes_lost"]
+
+
+def test_a_rollback_is_expected_after_a_failure_but_not_after_a_snooze(commits):
+    assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, fails=True)) == []
+    assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, snoozes=True)) == ["writes_lost"]
+
+
+def test_a_task_from_before_the_switch_only_gets_a_warning(db, request):
+    leave_open.enqueue(True)
+    request.getfixturevalue("new_defaults")
+    assert run_one().state == "COMPLETED"
