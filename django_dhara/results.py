@@ -65,7 +65,7 @@ _REFRESHED_FIELDS = (
     "erased",
     "corrected",
     "committed",
-    "warnings",
+    "_warnings",
 )
 
 
@@ -92,8 +92,9 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     erased: bool = field(default=False, compare=False)
     #: True if the arguments of the task or its original were corrected. `refresh()` then updates `args` and `kwargs`.
     corrected: bool = field(default=False, compare=False)
-    #: The task's [warnings](warnings.md), oldest first. Each has a `kind`, a `message` and the time `at`.
-    warnings: tuple[TaskWarning, ...] = field(default=(), compare=False)
+    # The warnings, or the alias of the database that has them. They are read on demand, so that reading a result
+    # neither takes longer nor waits for a lock on their table.
+    _warnings: tuple[TaskWarning, ...] | str = field(default=(), compare=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
         id: str
@@ -152,6 +153,25 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     @property
     def is_canceled(self) -> bool:
         return self.state == State.CANCELED
+
+    @property
+    def warnings(self) -> tuple[TaskWarning, ...]:
+        """The task's [warnings](warnings.md), oldest first. The first access after a refresh makes a query."""
+        if not isinstance(self._warnings, str):
+            return self._warnings
+        from django_dhara.models import Task as Row
+
+        try:
+            row = with_warnings(Row.objects.using(self._warnings).filter(id=self.id).only("id")).first()
+        except SynchronousOnlyOperation as error:
+            explain(error, "result.warnings", "await result.awarnings()")
+            raise
+        object.__setattr__(self, "_warnings", warnings := warnings_of(row) if row else ())
+        return warnings
+
+    async def awarnings(self) -> tuple[TaskWarning, ...]:
+        """Asynchronous version of `warnings`."""
+        return await sync_to_async(lambda: self.warnings)()
 
     @property
     def flow(self) -> Flow:
@@ -357,7 +377,7 @@ def result_from_row(
         return_value=calls.stored_result(row.result, rare_options.result_type(row.metadata)),
         progress=row.progress,
         counted=row.failures + row.lost + has_current,
-        warnings=warnings_of(row),
+        _warnings=row._state.db or (),  # noqa: SLF001 - documented by Django
     )
 
 
@@ -462,7 +482,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     # some values that a row from another program may contain.
     queryset: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
     with sql.explain_setup_errors(rows.db):
-        task_rows = list(with_warnings(queryset))
+        task_rows = list(queryset)
     for row in task_rows:
         runs = [Attempt(**run) for run in row.history]
         call = payload.read(row.text)

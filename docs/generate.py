@@ -172,6 +172,8 @@ def task_fields() -> str:
 def result_attributes() -> str:
     """Our attributes of a result, from the `#:` comments in results.py."""
     texts = reasons(results.TaskResult)
+    del texts["_warnings"]
+    texts["warnings`, `await awarnings()"] = _text(results.TaskResult.warnings)
     texts |= {name: _text(getattr(results.TaskResult, name)) for name in ("flow", "waits_for")}
     texts["as_argument()"] = _text(results.TaskResult.as_argument)
     texts["wait(timeout)`, `await await_result(timeout)"] = (

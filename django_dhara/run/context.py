@@ -262,7 +262,7 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) 
         errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in history] + list(errors),
         worker_ids=[worker for _, _, worker in history] + [str(run.worker)],
         counted=claim.attempt,
-        warnings=run.warnings,
+        _warnings=run.warnings,
         corrected=rare_options.is_corrected(claim.metadata),
         **{"finished_at": None, **fields},
     )

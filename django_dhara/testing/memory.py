@@ -142,7 +142,7 @@ class Entry:
             errors=errors,
             reason=self.reason,
             erased=self.is_erased,
-            warnings=self.warnings,
+            _warnings=self.warnings,
             worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * has_current_attempt,
             return_value=stored_result_of(self.outcome),
             progress=json.loads(self.progress) if self.progress else None,

@@ -3,6 +3,7 @@
 from uuid import uuid4
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import connection
 from django.utils import timezone
 
@@ -44,6 +45,15 @@ def test_warnings_are_neither_listed_nor_trimmed_as_logs():
     entries = [store.Entry(task.id, lease, 1, timezone.now(), True, False, "[]", 0) for lease in range(1, 20)]
     store.store(sql.on("default"), WORKER, entries)
     assert (messages(), len(list_logs("default", task.id))) == (["kept"], store.MAX_RUNS)
+
+
+def test_a_result_reads_its_warnings_only_on_demand(django_assert_num_queries):
+    a_warning(task := a_task())
+    with django_assert_num_queries(1) as made:
+        result = task_backends["default"].get_result(str(task.id))
+    assert "dhara_log" not in made[0]["sql"]
+    with django_assert_num_queries(1):
+        assert async_to_sync(result.awarnings)() == result.warnings != ()
 
 
 def test_a_copy_starts_without_warnings():
