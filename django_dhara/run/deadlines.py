@@ -13,6 +13,7 @@ from django_dhara import retry
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import rare_options
 from django_dhara.errors import ChildDied, TaskTimeout
+from django_dhara.tasks.celery_hints import is_celery_function
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -30,7 +31,7 @@ def has_deadline(run: Run) -> bool:
         return False
     # Steps that follow a promise of `context.is_last_attempt` do not revoke it.
     has_steps = claim.has_steps or (run.steps is not None and run.steps.records and not run.expects_no_retry)
-    is_exempt = run.task is None or getattr(run.task.func, "dhara_has_own_expiry", False)
+    is_exempt = run.task is None or is_celery_function(run.task.func)  # Celery revokes an expired retry
     return run.rules.retry_deadlines and not (has_steps or is_exempt)
 
 

@@ -9,6 +9,7 @@ from django_dhara.logs.warn import warn
 from django_dhara.run.execution import describe
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Discarded, Outcome, Snoozed
+from django_dhara.tasks.celery_hints import is_celery_function
 from django_dhara.telemetry.task_warnings import WarningKind
 
 
@@ -23,8 +24,8 @@ def outcome_after_rollback(run: Run, outcome: Outcome, databases: Sequence[str])
         f"The function left a transaction open on {', '.join(map(repr, databases))}, so the writes in it were rolled "
         "back. Earlier commits remain. Commit before the function ends, or use `with transaction.atomic():`."
     )
-    # An atomic task has already completed in its own transaction.
-    keeps_outcome = run.is_atomic or (run.task and getattr(run.task.func, "dhara_ignores_rollback", False))
+    # An atomic task has already completed in its own transaction, and Celery ignores such a rollback.
+    keeps_outcome = run.is_atomic or (run.task and is_celery_function(run.task.func))
     if run.rules.strict_transactions and not keeps_outcome:
         run.exception = Discard(message)
         return Discarded(describe(run, run.exception))

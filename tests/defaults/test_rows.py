@@ -38,10 +38,7 @@ class Site:
 def cases():
     for row in ROWS:
         name = row.name.lower().replace(" ", "_")
-        try:
-            module = import_module(f"tests.defaults.rows.{name}")
-        except ModuleNotFoundError:  # WIP
-            continue
+        module = import_module(f"tests.defaults.rows.{name}")
         yield pytest.param(module, "worker", id=f"{name}-worker", marks=pytest.mark.thorough)
         for runner in "database", "memory":
             if runner not in getattr(module, "NOT_WITH", {}):

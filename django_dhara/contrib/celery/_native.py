@@ -61,10 +61,8 @@ def _build_worker_function(task: Task) -> Callable[..., Any]:
 
     function.__module__, function.__doc__ = task.__module__, task.__doc__
     function.__name__ = function.__qualname__ = task.__name__
-    vars(function)["dhara_ignores_rollback"] = True  # as in Celery, an open transaction does not fail the task
     vars(function)["__signature__"] = _arguments.worker_signature(task)
     vars(function)["dhara_expected_errors"] = _options.expected_errors(task)
-    vars(function)["dhara_has_own_expiry"] = True  # as in Celery, a retry that has expired is revoked
     if hasattr(task, "__wrapped__"):  # annotations are evaluated in the module of the wrapped function
         vars(function)["__wrapped__"] = task.__wrapped__
     return function
