@@ -192,7 +192,7 @@ class _DirectSteps(SimulatedSteps):
         for name, value in messages.items():
             record = Record(StepKind.MESSAGE, name, StepState.TIMED_OUT)
             if not is_timeout(value):
-                max_bytes, keep_keys = run.options.max_result_bytes, run.options.keep_dict_keys
+                max_bytes, keep_keys = run.options.max_result_bytes, run.rules.keep_dict_keys
                 text, types = step_values.encode(value, lambda: ANY_CLASS, max_bytes=max_bytes, keep_keys=keep_keys)
                 record = Record(StepKind.MESSAGE, name, StepState.SENT, text, types)
             self.table.put(StoredStep(record))

@@ -331,7 +331,7 @@ ORIGINS = {
         lambda subject, given: chain(subject.bind(), add.using(backend=subject.backend).bind(1)), ("flows/operations",)
     ),
     "shard": Origin(by_shard, ("shards",)),
-    "part": Origin(by_part, ("run/context",)),
+    "part": Origin(by_part, ("run/subtasks",)),
     "step": Origin(by_step, ("steps/calls",)),
     "slot": Origin(by_slot, ("schedules/tick",)),
     "run_now": Origin(by_run_now, ("schedules/change",)),
