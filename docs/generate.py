@@ -239,7 +239,7 @@ def _text(thing: Any) -> str:
 def signature(name: str, thing: Any) -> str:
     """How a name is called, as its source says it: what Python shows of a signature changes from version to version."""
     if dataclasses.is_dataclass(thing):
-        return _laid_out(name, [_field(field) for field in dataclasses.fields(thing)], "")
+        return _laid_out(name, [_field(field) for field in dataclasses.fields(thing) if field.init], "")
     function = thing.__init__ if inspect.isclass(thing) else thing
     if not inspect.isfunction(function):
         return f"{name}(*args)"  # an exception with the constructor of all exceptions

@@ -337,7 +337,7 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
     if isinstance(error, KeyCanceled):
         detail = (
             f"idempotency_key {error.key!r} of {error.function} belongs to {other_task}, which is CANCELED. Use "
-            f"another key, or run that task after all with POST /tasks/{error.task_id}/retry."
+            f"another key, or send POST /tasks/{error.task_id}/retry to run the canceled task."
         )
     payloads: dict[str, Any] = {}
     if row is not None and caller.has_access(VIEW_TASKS):

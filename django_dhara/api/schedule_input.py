@@ -36,7 +36,7 @@ def build(
 
     Args:
         current: the existing schedule's function and arguments. Passed only if the arguments are typed or may be
-            redacted, or if the request keeps them.
+            redacted, if the request keeps them, or with `API_TYPED`.
         backend: the alias of the backend that stores the schedule.
 
     Raises:

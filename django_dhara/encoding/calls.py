@@ -77,13 +77,17 @@ def _encode_typed(
     encoded = payload.encode(*_split(plain, len(args)), max_bytes=max_bytes, strict=strict)
     notes = {argument: note for argument, (_, note) in converted.items() if note}
     received = _join(encoded.args, encoded.kwargs) | {argument: original[argument] for argument in notes}
+
+    def with_notes(notes: dict[Any, typed.Note], limit: int) -> Encoded:
+        types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
+        return with_types(replace(encoded, values=_split(received, len(args))), Types(*types), limit)
+
+    without_keys = with_notes(notes, max_bytes) if notes else encoded  # enum choices are converted, but have no note
+    key_notes = {}
     for argument, value in original.items():
         if keep_keys and argument not in converted and (note := typed.key_note(value)):
-            notes[argument], received[argument] = note, restore(received[argument], note, ANY_CLASS, load=False)
-    if not notes:  # the only converted values were enum choices, which are passed as plain values
-        return encoded
-    types = _split(dict.fromkeys(range(len(args))) | notes, len(args))
-    return with_types(replace(encoded, values=_split(received, len(args))), Types(*types), max_bytes)
+            key_notes[argument], received[argument] = note, restore(received[argument], note, ANY_CLASS, load=False)
+    return with_notes(notes | key_notes, 2**31) if key_notes else without_keys
 
 
 def _join(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
@@ -146,21 +150,14 @@ def encode_return_value(task: Any, value: object, *, max_bytes: int, keep_keys: 
             value, annotation, "result", Walk(max_bytes)
         )
         if not converted:
-            return _with_key_note(as_json, value, max_bytes) if keep_keys and "{" in text else as_json
+            note = keep_keys and "{" in text and typed.key_note(value)
+            return replace(as_json, type_note=compact(note)) if note else as_json
         plain, note = converted
         note_text = note and payload.encode_value(note, "result", max_bytes=max_bytes)
     except BaseException as error:  # noqa: BLE001 - reading the value may run user code
         return Completed("null", payload.not_stored_warning(error)) if text == "null" else as_json
     outcome = Completed(*payload.storable_result(plain, max_bytes=max_bytes))
     return (outcome if is_dropped else as_json) if outcome.reason else replace(outcome, type_note=note_text)
-
-
-def _with_key_note(outcome: Completed, value: object, max_bytes: int) -> Completed:
-    try:
-        note = typed.key_note(value)
-        return replace(outcome, type_note=note and payload.encode_value(note, "result", max_bytes=max_bytes))
-    except PayloadError as error:
-        return Completed("null", payload.not_stored_warning(error))
 
 
 def encode_checkpoint(value: object, *, max_bytes: int, keep_keys: bool) -> str:

@@ -76,12 +76,14 @@ class _Restorer:
     def _restore_items(self, items: list[Any], notes: list[Note], annotation: Annotation) -> list[Any]:
         if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "model":
             return self._restore_models(items, annotation, *notes[0][1:])
+        if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "mostly":
+            notes = [_note_at(notes[0], str(index)) for index in range(len(items))]
         pairs = zip(items, repeat(notes[0], len(items)) if len(notes) == 1 else notes, strict=True)
         return [self.restore(item, note, annotation) for item, note in pairs]
 
     def _restore_dict(self, plain: dict[str, Any], annotation: Annotation, values: Any, keys: Any) -> dict[Any, Any]:
         def restore_entry(stored: Any, notes: Any, key: str) -> Any:
-            return self.restore(stored, notes.get(key) if isinstance(notes, dict) else notes, annotation)
+            return self.restore(stored, _note_at(notes, key), annotation)
 
         return {restore_entry(key, keys, key): restore_entry(item, values, key) for key, item in plain.items()}
 
@@ -149,6 +151,12 @@ class _Restorer:
         if self._load:
             return _load(cls, [_primary_key(cls, key) for key in keys], database)
         return [deferred_instance(cls, key, database) for key in keys]
+
+
+def _note_at(notes: Any, key: str) -> Note:
+    if isinstance(notes, list) and notes[0] == "mostly":
+        return notes[2].get(key, notes[1])
+    return notes.get(key) if isinstance(notes, dict) else notes
 
 
 @lru_cache(maxsize=1000)

@@ -8,6 +8,8 @@ from copy import copy
 from dataclasses import fields
 from typing import Any
 
+from django.utils.datastructures import MultiValueDict
+
 from django_dhara.encoding.annotations import is_named_tuple
 from django_dhara.encoding.jsonb import MAX_DEPTH, SCALARS
 from django_dhara.encoding.typed import kind_of
@@ -44,6 +46,8 @@ def _copy_parts(value: Any, seen: dict[int, tuple[Any, Any]], depth: int) -> Any
     if (kind := kind_of(cls)) in ("dataclass", "pydantic"):
         names = cls.model_fields if kind == "pydantic" else [field.name for field in fields(cls)]
         parts, assign = [(name, getattr(value, name, None)) for name in names], object.__setattr__
+    elif issubclass(cls, MultiValueDict):  # items() has only the last value of each key
+        parts, assign = [*value.lists()], cls.setlist
     elif issubclass(cls, (dict, UserDict, list, UserList, deque)):
         parts, assign = [*(value.items() if hasattr(cls, "items") else enumerate(value))], cls.__setitem__
     else:

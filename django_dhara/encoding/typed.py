@@ -9,6 +9,7 @@ original type and is stored next to the value. `restore.py` uses it to rebuild t
     ["datetime", "Europe/Berlin"]          also "time"; the name of the time zone
     ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
     ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
+    ["mostly", note, {key: note}]          a single note of a list or dict, with exceptions by position or key
     ["json", note]                         a key that is not text, and is stored as JSON text
     "utf8"                                 a key of the type bytes that is stored as text
     ["enum", class, note]                  the plain value is the member's value
@@ -29,6 +30,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import MISSING, fields, is_dataclass
@@ -88,6 +90,7 @@ def key_note(value: Any) -> Note:
     """Return the note that restores the keys of a value that `jsonb.py` has accepted, or None if all are strings.
 
     Unlike `convert()`, this leaves the stored value as it is, so hashes do not depend on whether keys are kept.
+    The note does not count toward the size limits.
     """
     cls = type(value)
     if cls in SCALARS or issubclass(cls, (str, bytes)):
@@ -97,9 +100,21 @@ def key_note(value: Any) -> Note:
         if not (any(notes) or any(key_notes)):
             return None
         names = [*map(key_text, value)]
-        return ["dict", *(_shortest(dict(zip(names, each, strict=True))) for each in (notes, key_notes))]
+        by_name = [dict(zip(names, each, strict=True)) for each in (notes, key_notes)]
+        return ["dict", *(_mostly(each) or _shortest(each) for each in by_name)]
     notes = [*map(key_note, value)] if issubclass(cls, Sequence) else []
-    return ["list", *(notes[:1] if _are_equal(notes) else notes)] if any(notes) else None
+    if not any(notes):
+        return None
+    single = notes[0] if _are_equal(notes) else _mostly({str(index): note for index, note in enumerate(notes)})
+    return ["list", single] if single else ["list", *notes]
+
+
+def _mostly(notes: dict[str, Note]) -> Note:
+    """Return the most common note with its exceptions, or None if there are too few notes or no exceptions."""
+    if len(notes) < 4 or _are_equal([*notes.values()]):
+        return None
+    common = json.loads(Counter(map(json.dumps, notes.values())).most_common(1)[0][0])
+    return ["mostly", common, {key: note for key, note in notes.items() if note != common}]
 
 
 def _note_of_key(key: object) -> Note:

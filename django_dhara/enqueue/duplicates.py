@@ -25,7 +25,7 @@ Place = tuple[str, str]
 def places_of(row: Row) -> list[Place]:
     """Return where a task with the row's key may be: also under an alias, or without its scope."""
     keys = scopes.stored_forms(row.key, row.scope) if row.key else []
-    return [(name, key) for name in registry.names_of(row.task) for key in keys]
+    return [(name, key) for key in keys for name in registry.names_of(row.task)]
 
 
 def find_owner(row: Row, get_task: Callable[[Place], Any]) -> Any:
@@ -52,7 +52,7 @@ def refuse_if_canceled(row: Row, owner: Any, result: TaskResult, options: Option
             return
     raise KeyCanceled(
         f"idempotency_key {row.key!r} of {row.function} belongs to task {result.id}, which is CANCELED, so this call "
-        "would never run. Use another key, or run that task after all with revive().",
+        "would never run. Use another key, or call revive() to run the canceled task.",
         task_id=owner.id,
         function=row.function,
         key=row.key or "",

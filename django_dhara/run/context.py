@@ -148,7 +148,8 @@ class Context(TaskContext, StepMethods):
         In an `async def` function use `await context.asave_checkpoint(value)`.
 
         Raises:
-            PayloadError: the value is not JSON, has a key that is not a string, or exceeds MAX_RESULT_BYTES.
+            PayloadError: the value is not JSON, or exceeds MAX_RESULT_BYTES. With KEEP_DICT_KEYS, a key that is not a
+                string is refused too.
             LeaseLost: this run has lost its lease, and another run may now own the task. The function should stop.
                 Committing the transaction can also raise this exception.
         """

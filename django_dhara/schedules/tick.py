@@ -268,7 +268,7 @@ def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: 
 
 def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> TickResult | None:
     """Write the slots. Returns None, and writes nothing, if an open transaction holds one of the unique keys."""
-    keys = {unique_keys.lookup_key(row) for plan in plans for row in plan.rows.values() if row.unique}
+    keys = {key for plan in plans for row in plan.rows.values() for key in unique_keys.lookup_keys(row)}
     existing_tasks = unique_keys.find(execute, None, list(keys), lock=False) if keys else {}
     try:
         ready_plans = [plan for plan in plans if _extend_existing(execute, plan, existing_tasks)]
@@ -282,9 +282,9 @@ def _try_write_slots(execute: Execute, backend: str, plans: list[_SlotPlan]) -> 
 def _extend_existing(execute: Execute, plan: _SlotPlan, existing_tasks: dict[bytes, unique_keys.ExistingTask]) -> bool:
     """If an equal task is already waiting, extend its expiry. Returns False if a retry is needed."""
     for row in plan.rows.values():
-        existing_task = existing_tasks.get(row.twin_key or b"")
-        if existing_task and existing_task.is_alive and existing_task.is_waiting and existing_task.expires:
-            return unique_keys.extend_expiry(execute, existing_task.task, [task_rows.new_task(row)], wait=False)
+        for existing_task in unique_keys.equal_tasks(row, existing_tasks):
+            if existing_task.is_alive and existing_task.is_waiting and existing_task.expires:
+                return unique_keys.extend_expiry(execute, existing_task.task, [task_rows.new_task(row)], wait=False)
     return True
 
 
@@ -307,7 +307,7 @@ def _write_slots(
         "missed": [slot for plan in plans for slot in plan.missed],
         "is_unique": [row.twin_key is not None for row in rows],
         "is_duplicate": [
-            _is_duplicate_slot(slot, existing_tasks.get(row.twin_key or b""), plan.now)
+            any(_is_duplicate_slot(slot, each, plan.now) for each in unique_keys.equal_tasks(row, existing_tasks))
             for plan in plans
             for slot, row in plan.rows.items()
         ],
@@ -329,13 +329,11 @@ def _log_missed(plans: list[_SlotPlan], advanced: Collection[int]) -> None:
             log_lines.SCHEDULE_MISSED.log_throttled(schedule.function, schedule=schedule.name, **times)
 
 
-def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask | None, now: datetime) -> bool:
+def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask, now: datetime) -> bool:
     """Return whether an equal task is waiting, or has started since the slot was due.
 
     An equal task may have started already if the slot is being processed late.
     """
-    if existing is None:
-        return False
     return existing.is_alive or (existing.started_at is not None and slot <= to_utc(existing.started_at) <= now)
 
 

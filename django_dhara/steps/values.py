@@ -50,7 +50,7 @@ def encode(
     else:
         if not walk.has_converted or not typed.keeps_types(annotation(), value):
             note = typed.key_note(value) if keep_keys and walk.has_converted else None
-            return text, payload.encode_value(note, "value", max_bytes=max_bytes) if note else None
+            return text, compact(note) if note else None
         converted = typed.convert(value, annotation(), "value", Walk(max_bytes)) or (value, None)
     plain, note = converted
     text = payload.encode_value(plain, "value", max_bytes=max_bytes)

@@ -78,7 +78,7 @@ def collect_calls(calls: object) -> list[Any]:
 
 def _with_own_arguments(call: object) -> object:
     """Copy the arguments of a `Call(...)` before its generator goes on, as `bind()` does."""
-    if not isinstance(call, Call):
+    if not isinstance(call, Call) or call._is_bound:  # noqa: SLF001
         return call
     args, kwargs = call.args and snapshot(call.args), call.kwargs and snapshot(call.kwargs)
     return call if args is call.args and kwargs is call.kwargs else replace(call, args=args, kwargs=kwargs)
@@ -149,5 +149,7 @@ def find_in_backend(backend: DharaBackend, task: DjangoTask, key: str) -> UUID |
     if scopes.SEPARATOR in key:  # it would name another scope
         return None
     names, scope = registry.names_of(task), scopes.caller_scope(task, backend.settings)
+    if scope and scope.is_shared:
+        return backend.find_by_key(names, scope.add_to_key(key)) or backend.find_by_key(names, key)
     # A subclass may override the method without the parameter `scope`.
     return backend.find_by_key(names, key, scope) if scope else backend.find_by_key(names, key)

@@ -171,7 +171,8 @@ class Task(DjangoTask, Generic[P, R]):
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task instead of adding a new one. A finished task exists for at least
                 RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
-                differ. A UUID or an integer is stored as text. The key of a CANCELED task raises `KeyCanceled`.
+                differ. A UUID or an integer is stored as text. With REFUSE_CANCELED_KEYS, the key of a CANCELED task
+                raises `KeyCanceled`.
             timeout, soft_timeout: seconds or a timedelta.
             unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
             after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.
@@ -225,7 +226,9 @@ class Task(DjangoTask, Generic[P, R]):
         Args:
             args, kwargs: the function's arguments, without the context.
         """
-        return Call(self, args and snapshot(args), kwargs and snapshot(kwargs))
+        call: Call[R] = Call(self, args and snapshot(args), kwargs and snapshot(kwargs))
+        object.__setattr__(call, "_is_bound", True)
+        return call
 
 
 def _apply_route(task: Task) -> None:
@@ -277,6 +280,8 @@ class Call(Generic[R]):
     kwargs: Mapping[str, Any] = field(default_factory=dict)
     # For Dhara's own tasks: text that is stored beside the arguments and never shown; see `encoding/private.py`.
     private: str = field(default="", repr=False, kw_only=True)
+    # Whether `bind()` has copied the arguments already.
+    _is_bound: bool = field(default=False, init=False, repr=False, compare=False)
 
 
 @overload

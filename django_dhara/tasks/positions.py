@@ -24,8 +24,10 @@ def _layout_of(function: Callable[..., Any], takes_context: bool) -> str:
     parameters = [*signature(function).parameters.values()][bool(takes_context) :]
     names = [each.name for each in parameters if each.kind in POSITIONAL]
     keywords = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
-    rest = [f"*{each.name}" for each in parameters if each.kind is each.VAR_POSITIONAL] or ["*"] * bool(keywords)
-    return ",".join(names + rest + keywords) if names and not is_celery_function(function) else ""
+    rest = [f"*{each.name}" for each in parameters if each.kind is each.VAR_POSITIONAL]
+    if not (names or rest) or is_celery_function(function):
+        return ""
+    return ",".join(names + (rest or ["*"] * bool(keywords)) + keywords)
 
 
 def with_layout(metadata: str | None, function: Callable[..., Any], takes_context: bool) -> str | None:

@@ -24,7 +24,7 @@ from django_dhara.tasks.after import MARK, After
 from django_dhara.tasks.celery_hints import has_celery_id
 from django_dhara.tasks.definition import Task
 from django_dhara.tasks.options import get_max_attempts
-from django_dhara.tasks.scopes import Scope, active_scope
+from django_dhara.tasks.scopes import Scope, lookup_scope
 from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Row:
     #: The scope of the idempotency key or the unique key, and the idempotency key as it is stored in that scope.
     scope: Scope | None = None
     scoped_key: str | None = None
-    #: The unique keys that an equal task would have from before a rename, or from before keys had scopes.
+    #: The unique keys that an equal task would have from before a rename, or before `SCOPED_KEYS` changed.
     earlier_twin_keys: tuple[bytes, ...] = ()
     #: The metadata that an equal task had before this call was merged into it.
     twin_metadata: str | None = None
@@ -117,7 +117,7 @@ class RowBuilder:
             delay = task.delay.total_seconds() if task.delay else None
             self._has_conditions = bool(key or task.unique or task.after or task.when or task.limits or task.expires)
             if options.hooks and (task.unique or (key and not has_celery_id(task))):
-                self._scope = active_scope(metadata, options)
+                self._scope = lookup_scope(metadata, options)
         #: The values of the `Row` fields `function` through `delay_seconds`, which are the same for every call.
         self._fields = task.module_path, key, None, metadata, get_max_attempts(task, options), timeout, delay
 
@@ -169,7 +169,7 @@ def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
     row.expires = task.expires
     if row.key is not None:
         row.hash = payload.canonical_hash(row.encoded)
-        row.scoped_key = row.scope.add_to_key(row.key) if row.scope and row.scope.entries else None
+        row.scoped_key = row.scope.add_to_key(row.key) if row.scope and row.scope.is_stored else None
     if task.unique:
         _add_unique_key(row, task.unique)
     if input_ids or task.after or task.when:
@@ -183,7 +183,8 @@ def _add_unique_key(row: Row, unique: Unique) -> None:
     names = registry.names_of(row.task)
     keys = [unique.key(name, row.task.func, context + encoded.args, encoded.kwargs, types=types) for name in names]
     if row.scope and row.scope.entries:
-        keys = [*map(row.scope.add_to_unique_key, keys), *keys]
+        scoped_keys = [*map(row.scope.add_to_unique_key, keys)]
+        keys = scoped_keys + keys if row.scope.is_stored else keys + scoped_keys
     row.twin_key, row.earlier_twin_keys = keys[0], tuple(keys[1:])
     if unique.replace:
         row.metadata = rare_options.with_options(row.metadata, {rare_options.REPLACE_KEY: row.twin_key.hex()})

@@ -1,7 +1,8 @@
 """The scope of idempotency keys and unique tasks, such as a tenant; see `Hook.key_scope`.
 
 A task's scope follows from its metadata, so it is also known for a task that was enqueued without `SCOPED_KEYS`. With
-that option, a digest of the scope is appended to the stored key, and the unique index keeps the scopes apart.
+that option, a digest of the scope is appended to the stored key, and the unique index keeps the scopes apart. Without
+it, such keys are still read, because another process may have the option.
 """
 
 from __future__ import annotations
@@ -27,10 +28,17 @@ class Scope:
 
     entries: tuple[tuple[str, str], ...]
     paths: tuple[str, ...]
+    #: True without `SCOPED_KEYS`, when a key that is stored without a scope counts for all scopes.
+    is_shared: bool = False
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the keys of new tasks get this scope."""
+        return bool(self.entries) and not self.is_shared
 
     def includes(self, metadata: object) -> bool:
-        """Return whether a task with this metadata belongs to the scope."""
-        return read_scope(metadata, self.paths) == self
+        """Return whether a task with this metadata counts for the scope."""
+        return self.is_shared or read_scope(metadata, self.paths) == self
 
     def add_to_key(self, key: str) -> str:
         return f"{key}{SEPARATOR}{self._digest(b'').hex()}"
@@ -57,9 +65,16 @@ def active_scope(metadata: object, options: Options) -> Scope | None:
     return read_scope(metadata, options.hooks) if options.scoped_keys else None
 
 
+def lookup_scope(metadata: object, options: Options) -> Scope | None:
+    """Return the scope in which to look for the keys of a call with this metadata."""
+    scope = read_scope(metadata, options.hooks)
+    return scope and Scope(scope.entries, scope.paths, is_shared=not options.scoped_keys)
+
+
 def caller_scope(task: DjangoTask, options: Options) -> Scope | None:
     """Return the scope that a call of this task would get here and now."""
-    return active_scope(hooks.collect_metadata(task, options.hooks), options) if entry_names(options) else None
+    has_scopes = any(hooks.load(path).key_scope for path in options.hooks)
+    return lookup_scope(hooks.collect_metadata(task, options.hooks), options) if has_scopes else None
 
 
 def entry_names(options: Options) -> list[str]:

@@ -308,7 +308,7 @@ class MemoryBackend(QueueBackend):
         return entry, True
 
     def _find_twin(self, row: Row, unique: Unique) -> Entry | None:
-        twins = (self.memory.twin(key, unique, row.scope) for key in (row.twin_key, *row.earlier_twin_keys))
+        twins = (self.memory.twin(key, unique, row.scope) for key in (*row.earlier_twin_keys, row.twin_key))
         return next(filter(None, twins), None)
 
 

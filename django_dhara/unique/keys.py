@@ -83,6 +83,17 @@ def lookup_key(row: Row) -> tuple[bytes, bool]:
     return row.twin_key, row.unique.until == "ended"
 
 
+def lookup_keys(row: Row) -> list[tuple[bytes, bool]]:
+    """Like `lookup_key()`, but include the call's earlier keys. A call that is not unique has none."""
+    return [(key, lookup_key(row)[1]) for key in (row.twin_key, *row.earlier_twin_keys) if key]
+
+
+def equal_tasks(row: Row, found: dict[bytes, ExistingTask]) -> list[ExistingTask]:
+    """Return the tasks in `found` that have one of the call's keys, and are in its scope."""
+    tasks = [found[key] for key, _ in lookup_keys(row) if key in found]
+    return [task for task in tasks if row.scope is None or row.scope.includes(task.metadata)]
+
+
 def find(
     execute: Execute, parent: UUID | None, keys: Sequence[tuple[bytes, bool]], *, lock: bool = True
 ) -> dict[bytes, ExistingTask]:

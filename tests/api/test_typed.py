@@ -166,3 +166,10 @@ def test_with_the_new_defaults_schedules_and_events_are_converted_too(api, new_d
     assert api("PUT", "/schedules/daily", schedule | {"typed": False}).json()["typed"] is False
     assert api("PUT", "/schedules/daily", schedule | {"payload": None}).json()["typed"] is False
     assert api("PUT", "/schedules/daily", schedule).json()["typed"] is True
+
+
+@pytest.mark.parametrize("day", ["2026-5-1", "soon"])
+def test_with_the_new_defaults_an_unchanged_payload_stays_untyped(api, new_defaults, day):
+    shown = put(api, payload={"day": day}, typed=False).json()["payload"]
+    assert put(api, payload=shown).status_code == 200
+    assert scheduled_arguments() == {"day": day}

@@ -46,10 +46,33 @@ def test_keys_that_cannot_be_kept_are_refused(value, new_defaults):
         echo.enqueue(value)
 
 
-def test_a_result_is_not_stored_without_its_keys():
-    outcome = encode_return_value(echo, [{1: 2}, 0] * 5, max_bytes=100, keep_keys=True)
-    assert outcome.result == "null"
-    assert "exceeds the limit" in outcome.warning
+@task(takes_context=True)
+def echo_in_step(context, value):
+    return context.step("echo", lambda: value)
+
+
+def test_kept_keys_do_not_count_toward_the_size_limits(new_defaults, settings):
+    limits = {"MAX_PAYLOAD_BYTES": 100, "MAX_RESULT_BYTES": 100}
+    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": limits}}
+    echo_in_step.enqueue(value := [{1: 2}, [{1: 2}]] * 4)
+    assert run_all()[0].return_value == value
+    with pytest.raises(PayloadError, match="exceeds the limit"):
+        echo.enqueue({1: 2}, date(2030, 1, 1))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        dict.fromkeys(range(500), 0) | {"total": 1, "500": 2},
+        {number: {1: 2} for number in range(500)} | {7: None},
+        [{1: 2}] * 500 + [{}],
+        [0] * 500 + [{1: 2}],
+    ],
+)
+def test_a_few_exceptions_keep_the_note_short(value, new_defaults):
+    assert len(encode_return_value(echo, value, max_bytes=100_000, keep_keys=True).type_note) < 100
+    echo.enqueue(value)
+    assert run_all()[0].return_value == value
 
 
 @pytest.mark.parametrize("options", [{"idempotency_key": "k"}, {"unique": Unique("value")}], ids=["key", "unique"])

@@ -4,9 +4,11 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 import pytest
+from django.utils.datastructures import MultiValueDict
 
 from django_dhara import Call, enqueue_many, task
 from django_dhara.errors import PayloadError
+from django_dhara.tasks.calls import collect_calls
 from tests.app.models import Parcel
 
 
@@ -53,3 +55,15 @@ def test_a_list_that_contains_itself_is_refused_when_it_is_enqueued(db):
     call = index.bind(loop)
     with pytest.raises(PayloadError, match="contains itself"):
         enqueue_many([call])
+
+
+def test_a_dict_with_several_values_for_a_key_keeps_them():
+    call = index.bind(MultiValueDict({"a": [first := [1], [2]]}))
+    first.clear()
+    assert call.args[0].getlist("a") == [[1], [2]]
+
+
+def test_bound_arguments_are_not_copied_again():
+    call = index.bind([1])
+    assert collect_calls(iter([call]))[0] is call
+    assert call == Call(index, ([1],))

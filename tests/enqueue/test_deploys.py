@@ -6,6 +6,7 @@ from django_dhara import Limit, Unique, enqueue_many, limits, revive, task
 from django_dhara.errors import ArgumentsError, IdempotencyConflict
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
+from tests.enqueue.slots import start_slot
 from tests.support.api import Api, a_secret
 
 pytestmark = pytest.mark.django_db
@@ -54,12 +55,20 @@ def test_a_pause_applies_to_all_names_of_a_function(options, paused):
     assert sorted(each.return_value for each in run_all()) == [1, 2]
 
 
+def test_a_slot_is_a_duplicate_of_a_unique_task_with_the_old_name():
+    deploy(lambda number: number, unique=Unique("number")).enqueue(7)
+    assert start_slot(rename(unique=Unique("number")).bind(7)) == []
+
+
 CHANGES = {
     "inserted": (lambda a, b: 0, lambda a, fee=0, b=0: 0, "DEAD"),
     "swapped": (lambda a, b: 0, lambda b, a: 0, "DEAD"),
     "removed": (lambda a, fee=0, b=0: 0, lambda a, b=0: 0, "DEAD"),
     "made a keyword": (lambda a, b: 0, lambda a, fee=0, *, b=0: 0, "DEAD"),
     "inserted before the rest": (lambda a, *rest: 0, lambda a, fee=0, *rest: 0, "DEAD"),
+    "inserted before all": (lambda *ids: 0, lambda mode, *ids: 0, "DEAD"),
+    "removed before all": (lambda mode, *ids: 0, lambda *ids: 0, "DEAD"),
+    "unwrapped": (lambda *args: 0, lambda a, b: 0, "COMPLETED"),
     "renamed": (lambda a, b: 0, lambda x, y: 0, "COMPLETED"),
     "appended": (lambda a, b: 0, lambda a, b, c=0: 0, "COMPLETED"),
     "moved but not passed": (lambda a, b, c=0: 0, lambda a, b, fee=0, c=0: 0, "COMPLETED"),

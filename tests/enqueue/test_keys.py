@@ -15,6 +15,7 @@ from django_dhara.models import Task
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.tenancy import Tenant, current, tasks_with_hook, tenant
+from tests.enqueue.slots import start_slot
 from tests.support.api import Api, a_secret, problem
 
 pytestmark = pytest.mark.django_db
@@ -104,6 +105,29 @@ def test_a_message_reaches_the_task_of_the_senders_tenant(switch):
     for name in "initech", None:
         with tenant(name), pytest.raises(TaskResultDoesNotExist):
             send(export, "go", key="may")
+
+
+@either_backend
+@either_kind
+def test_a_process_without_the_option_finds_scoped_keys_but_stores_shared_ones(function, switch, settings):
+    switch()
+    first = enqueue_as("acme", function)
+    settings.DHARA = {}
+    shared = enqueue_as("globex", function)
+    assert not shared.duplicate
+    for name, result in ("initech", shared), ("acme", first):
+        with tenant(name):
+            assert function.enqueue().id == result.id
+            if function is keyed:
+                assert (send(export, "go", key="may"), send(result, "go")) == ("sent", "duplicate")
+
+
+@pytest.mark.parametrize(("owner", "started"), [("acme", 1), (None, 0)])
+def test_a_slot_is_not_a_duplicate_of_a_tenants_earlier_task(owner, started, settings, switch):
+    settings.TASKS = tasks_with_hook()
+    enqueue_as(owner, reindex)
+    switch()
+    assert len(start_slot(reindex.bind())) == started
 
 
 def test_a_scoped_key_is_shown_and_searched_as_it_was_given(scoped, admin_client):
