@@ -161,7 +161,7 @@ class Options:
     #: Make a durable task DEAD, instead of logging a warning, if a replay
     #: [takes another path](steps.md#when-a-replay-takes-another-path) than its stored steps.
     strict_replays: bool = False
-    #: A step that starts while a failed step's exception is being handled must be in `context.cleanup()` or
+    #: A step that starts while an exception is being handled must be in `context.cleanup()` or
     #: `context.fallback()`. If this is off, a missing [declaration](steps.md#declarations) is inferred from the source.
     declared_cleanup: bool = False
     #: `run_all()` [raises the error](testing.md#errors) of a failed task, and replays a durable task after each step.

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
 _STORED_FIELDS = {"func", "stored_name", "backend", "queue_name", "priority", "max_attempts", "timeout"}
-_UNSTORED_FIELDS = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed"}
+_UNSTORED_FIELDS = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed", "_named"}
 _other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED_FIELDS - _UNSTORED_FIELDS)
 
 

@@ -207,10 +207,18 @@ def _execute_plain(run: Run) -> Outcome:
     except Cancel:
         _load_skipped_steps(run)
         raise
+    except Suspended:
+        _raise_if_postponed(run)
+        raise
     unstarted.refuse(run, value)
     run.raise_if_cancel_seen()
     _load_skipped_steps(run)
     return complete(run, value)
+
+
+def _raise_if_postponed(run: Run) -> None:
+    if run.steps is not None:
+        run.steps.failures.raise_if_postponed()
 
 
 def _load_skipped_steps(run: Run) -> None:
@@ -286,6 +294,9 @@ async def _acall(run: Run) -> Any:
         return await (interrupts.acall_with_soft_timeout(seconds, begin(run)()) if seconds else begin(run)())
     except Cancel:
         await _aload_skipped_steps(run)
+        raise
+    except Suspended:
+        _raise_if_postponed(run)
         raise
 
 

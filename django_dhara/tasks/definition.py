@@ -95,6 +95,8 @@ class Task(DjangoTask, Generic[P, R]):
     aliases: Sequence[str] = field(default=(), compare=False)
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
+    # The options that `using()` has set, for `assert_enqueued()`. Their values may equal the declared ones.
+    _named: tuple[str, ...] = field(default=(), compare=False, repr=False)
     # The mark that `chain()` or `batch()` stores in its tasks; see `flows/groups.py`.
     _group: Mapping[str, Any] | None = field(default=None, compare=False, repr=False)
 
@@ -208,14 +210,15 @@ class Task(DjangoTask, Generic[P, R]):
         if run_after is not None:
             start = time_or_delay(run_after, "run_after")
             changes["delay"], changes["run_after"] = (start, None) if isinstance(start, timedelta) else (None, start)
-        return replace(self, **changes)
+        return replace(self, _named=tuple({*self._named, *changes}), **changes)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the function by its path, as Django 6.1 does.
 
         `backoff` and `limits` are left out, because they may contain lambdas.
         """
-        options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
+        left_out = "func", "backoff", "limits", "_named"
+        options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in left_out}
         return _unpickled, (registry.path_of(self), options)
 
     def bind(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:

@@ -240,6 +240,12 @@ CLEANUP_INFERRED = _worker_event(
     "%(function)s starts a step while it handles an exception, so its source was read to tell cleanup from a "
     "fallback. Put such steps into context.cleanup() or context.fallback()",
 )
+SNOOZE_INFERRED = _worker_event(
+    "run.snooze_inferred",
+    WARNING,
+    "%(function)s starts a step while it handles an exception, and then snoozes. That does not work with a declaration "
+    "or with DECLARED_CLEANUP. Move the handler's work and the Snooze into the function of the step that fails",
+)
 WAIT_CAUGHT = _worker_event(
     "run.wait_caught",
     WARNING,

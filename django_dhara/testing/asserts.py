@@ -109,9 +109,9 @@ def _expected_options(task: DjangoTask | str | None, queue: str | None) -> dict[
     """Return the queue and the priority that the assertion names, with `using()` or with `queue`."""
     wanted = {}
     if isinstance(task, DjangoTask) and (declared := registry.try_resolve(task.module_path)):  # type: ignore[misc]
-        names = [name for name in ("queue_name", "priority") if getattr(task, name) != getattr(declared, name)]
-        names_own_queue = task is not declared and task == declared
-        wanted = {name: getattr(task, name) for name in (["queue_name"] if names_own_queue else names)}
+        for name in ("queue_name", "priority"):
+            if name in getattr(task, "_named", ()) or getattr(task, name) != getattr(declared, name):
+                wanted[name] = getattr(task, name)
     return wanted if queue is None else wanted | {"queue_name": queue}
 
 

@@ -60,7 +60,7 @@ def make_context(
 
     Most keyword arguments are the values of the context's attributes. All attempts before `attempt` count as failures,
     and `lease` defaults to `attempt`. Steps run, sleeps return at once, and a wait without a value raises `Suspended`.
-    After a failure, the steps in `context.cleanup()` only run if `attempt` is the last one.
+    After a failure, the steps in `context.cleanup()` raise it too, unless `attempt` is the last one.
 
     Args:
         task: supplies the options, such as `max_attempts`, limits and metadata. Pass `task.bind(...)` if the function

@@ -41,7 +41,7 @@ from django_dhara import checkpoints
 from django_dhara.backend import QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.durations import parse_time_or_duration
-from django_dhara.errors import Suspended, TaskFailed, add_note
+from django_dhara.errors import Retry, Suspended, TaskFailed, add_note
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.logs.warn import warn_after_commit
@@ -143,8 +143,8 @@ def run_all(
         skip_sleeps: end each `context.sleep()` at once. No other time passes.
         replay: end the run after each step, to expose code that is not safe to repeat. The default is the
             option `STRICT_TESTS`.
-        raise_errors: once all tasks have run, raise the exception of the first one that is DEAD or waits for a retry.
-            The default is the option `STRICT_TESTS`.
+        raise_errors: once all tasks have run, raise the exception of the first one that is DEAD or waits for a retry
+            that it has not asked for with `Retry`. The default is the option `STRICT_TESTS`.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -326,7 +326,8 @@ class Drain:
         self._runs += 1
 
     def _note_failure(self, run: Run, state: State | None) -> None:
-        has_failed = run.unknown or state is State.DEAD or isinstance(run.outcome, Failed | TimedOut)
+        is_unplanned = isinstance(run.outcome, Failed | TimedOut) and not isinstance(run.exception, Retry)
+        has_failed = run.unknown or state is State.DEAD or is_unplanned
         if self._raises_errors and has_failed and state is not State.CANCELED:
             self.failed[run.claim.id] = run, state
         else:

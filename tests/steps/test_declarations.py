@@ -1,7 +1,7 @@
 """`context.cleanup()` and `context.fallback()`, and the other rules of durable tasks that the new defaults change."""
 
 import asyncio
-from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
+from contextlib import ExitStack, aclosing, closing, contextmanager, nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -9,7 +9,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_dhara import revive, send
-from django_dhara.errors import Discard, Snooze, StepError, TaskFailed, WaitTimeout
+from django_dhara.errors import Discard, Snooze, StepError, Suspended, TaskFailed, WaitTimeout
+from django_dhara.hooks import Hook
 from django_dhara.models import Step
 from django_dhara.steps.inference import unwinding
 from django_dhara.steps.running import step_failures
@@ -77,7 +78,7 @@ def test_cleanup_waits_exactly_if_another_run_follows(effects, no_source, error,
     assert effects == expected
 
 
-def test_only_handlers_outside_a_waiting_cleanup_see_the_exception_and_it_keeps_its_context(effects, no_source):
+def test_no_handler_sees_the_exception_of_a_waiting_cleanup_and_it_keeps_its_context(effects, no_source):
     def ship():
         try:
             raise KeyError("the reason")
@@ -97,9 +98,97 @@ def test_only_handlers_outside_a_waiting_cleanup_see_the_exception_and_it_keeps_
             effects.append("seen")
 
     [error] = finish(body).errors
-    assert effects == ["ship!", "seen", "ship!", "refund", "seen"]
+    assert effects == ["ship!", "ship!", "refund", "seen"]
     assert "KeyError: 'the reason'" in error.traceback
     assert "Suspended" not in error.traceback
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_hook_sees_the_exception_of_a_waiting_cleanup(effects, settings, monkeypatch, is_async):
+    @contextmanager
+    def around_run(self, context):
+        try:
+            yield
+        except Declined:
+            effects.append("seen")
+            raise
+
+    async def body(context):
+        try:
+            await context.astep("ship", effects.do("ship", 1))
+        except Declined:
+            with context.cleanup():
+                await context.astep("refund", int)
+
+    monkeypatch.setattr(Hook, "around_run", around_run)
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"HOOKS": ["django_dhara.hooks.Hook"]}}}
+    finish(body, ascripted) if is_async else finish(partial(deliver, effects, fails=1))
+    assert effects == ["ship!", "seen", "ship"]
+
+
+@pytest.mark.parametrize("in_own_frame", [False, True])
+def test_an_accident_between_two_cleanups_is_retried(effects, no_source, in_own_frame):
+    divisors = [0]
+
+    def body(context):
+        try:
+            effects.step(context, "ship", ALWAYS)
+        except Declined:
+            with context.cleanup():
+                context.step("release", int)
+            if divisors:
+                1 / divisors.pop() if in_own_frame else fail(divisors.pop())
+            with context.cleanup():
+                effects.step(context, "refund")
+            raise
+
+    assert (finish(body).state, effects) == ("DEAD", REFUNDED)
+
+
+@pytest.mark.parametrize(("error", "expected"), [(Discard, ["ship!", "refund"]), (Snooze, ["ship!"] * 3 + ["ship"])])
+def test_a_cleanup_in_a_nested_handler_waits_for_the_failed_step(effects, no_source, error, expected):
+    def body(context):
+        try:
+            effects.step(context, "ship", 3, error)
+        except Exception:
+            try:
+                fail()
+            except ValueError:
+                with context.cleanup():
+                    effects.step(context, "refund")
+            raise
+
+    finish(body)
+    assert effects == expected
+
+
+@pytest.mark.parametrize(("error", "tries"), [(Discard, ["ship!"]), (Snooze, ["ship!"] * 3 + ["ship"])])
+def test_an_outer_cleanup_respects_what_a_handler_asks_for(effects, no_source, error, tries):
+    def body(context):
+        try:
+            effects.step(context, "ship", 3)
+        except Declined:
+            raise error  # noqa: B904
+        finally:
+            with context.cleanup():
+                effects.step(context, "release")
+
+    finish(body)
+    assert effects == [*tries, "release"]
+
+
+def test_an_outer_cleanup_does_not_wait_after_a_handler_has_given_up(effects, no_source):
+    def body(context):
+        try:
+            deliver(effects, context)
+        except Declined:
+            raise KeyError from None
+        finally:
+            with context.cleanup():
+                effects.step(context, "release")
+
+    assert [error.exception_class for error in finish(body).errors] == [Declined, KeyError]
+    assert effects == [*REFUNDED, "release"]
 
 
 def test_a_fallback_inside_a_cleanup_waits_too(effects, no_source):
@@ -275,7 +364,7 @@ def test_each_kind_of_step_needs_the_declaration_even_behind_another_exception(n
             except ValueError:
                 start(context)
 
-    assert "'next' was not run, because it starts while a failed step's TaskFailed" in last_error(finish(body))
+    assert "'next' was not run, because it starts while ValueError" in last_error(finish(body))
 
 
 def test_a_declaration_does_not_cover_a_later_failure(effects, new_defaults):
@@ -289,12 +378,23 @@ def test_a_declaration_does_not_cover_a_later_failure(effects, new_defaults):
     assert "'refund' was not run" in last_error(finish(body))
 
 
-@pytest.mark.parametrize("cause", [fail, lambda context: context.receive("paid", timeout=1)])
-def test_plain_code_and_a_wait_that_times_out_need_no_declaration(effects, new_defaults, cause):
+@pytest.mark.parametrize("error", [ConnectionError, Snooze, WaitTimeout])
+def test_an_exception_of_plain_code_needs_the_declaration(effects, new_defaults, error):
     def body(context):
         try:
-            cause(context)
-        except (ValueError, WaitTimeout):
+            raise error
+        finally:
+            effects.step(context, "unlock")
+
+    assert f"while {error.__name__} is being handled" in last_error(finish(body))
+    assert effects == []
+
+
+def test_a_wait_that_times_out_needs_no_declaration(effects, new_defaults):
+    def body(context):
+        try:
+            context.receive("paid", timeout=1)
+        except* WaitTimeout:
             effects.step(context, "cancel"), effects.step(context, "mail")
 
     assert (finish(body).state, effects) == ("COMPLETED", ["cancel", "mail"])
@@ -307,7 +407,7 @@ def test_a_cancellation_is_not_reported_as_a_missing_declaration(effects, new_de
 
 @pytest.mark.parametrize(
     ("form", "attempt", "error", "expected"),
-    [("cleanup", 1, Declined, []), ("cleanup", 20, Declined, ["refund"]), ("", 1, StepError, [])],
+    [("cleanup", 1, Suspended, []), ("cleanup", 20, Declined, ["refund"]), ("", 1, StepError, [])],
 )
 def test_a_direct_call_follows_the_same_rules(effects, new_defaults, form, attempt, error, expected):
     context = make_context(attempt=attempt, messages={"later": WaitTimeout})
@@ -322,6 +422,20 @@ def test_the_inference_is_logged_once_for_each_function(effects, caplog):
     assert "source was read" not in caplog.text
     finish(partial(deliver, effects, form="")), finish(partial(deliver, effects, form=""))
     assert caplog.text.count("source was read") == 1
+
+
+def test_a_handler_that_snoozes_is_not_told_to_declare(effects, caplog):
+    def body(context):
+        try:
+            effects.step(context, "ship", 1)
+        except Declined:
+            effects.step(context, "note")
+            raise Snooze(1) from None
+
+    step_failures._log_inference_once.cache_clear()
+    assert finish(body).state == "COMPLETED"
+    assert "then snoozes" in caplog.text
+    assert "Put such steps" not in caplog.text
 
 
 # ------------------------------------------------------------------------------------- tasks from before the switch

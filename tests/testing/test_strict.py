@@ -6,7 +6,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from django_dhara import task
-from django_dhara.errors import TaskFailed, UnknownFunction
+from django_dhara.errors import Retry, TaskFailed, UnknownFunction
 from django_dhara.models import Task
 from django_dhara.testing import arun_all, assert_enqueued, assert_not_enqueued, run_all, run_one, simulate_cancel
 from tests.support.durable_runs import enqueue, fail
@@ -37,6 +37,16 @@ def test_the_error_of_a_task_that_waits_for_a_retry_is_raised_once(run):
 def test_a_task_that_recovers_or_is_canceled_raises_nothing():
     flaky.enqueue(), enqueue(lambda context: fail(simulate_cancel()))
     assert [result.state for result in run_all(include_scheduled=True)] == ["COMPLETED", "CANCELED"]
+
+
+def test_a_retry_that_the_task_asks_for_is_raised_only_if_it_is_dead():
+    def body(context):
+        raise Retry(60)
+
+    enqueue(body, max_attempts=2)
+    assert len(run_all()[0].errors) == 1
+    with pytest.raises(Retry, match="is DEAD"):
+        run_all(include_scheduled=True)
 
 
 def test_an_exit_does_not_end_the_test_run():
@@ -76,12 +86,22 @@ def test_replays_do_not_count_as_runs_and_thin_out_in_a_long_loop(dhara_manual):
     assert run_all(replay=True)[0].return_value == 71
 
 
-@pytest.mark.parametrize("options", [{"queue_name": "other"}, {"queue_name": "default"}, {"priority": 1}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"queue_name": "other"},
+        {"queue_name": "default"},
+        {"priority": 1},
+        {"queue_name": "default", "priority": 2},
+        {"queue_name": "mail", "priority": 0},
+    ],
+)
 def test_assertions_compare_what_using_names(options):
     (sent := flaky.using(queue_name="mail", priority=2)).enqueue()
     assert_enqueued(flaky), assert_enqueued(sent), assert_enqueued(flaky.using(priority=2))
-    assert_not_enqueued(flaky.using(**options))
-    with pytest.raises(AssertionError, match=r"(on queue '\w+'|with priority 1) should have been enqueued"):
+    assert_enqueued(flaky.using(max_attempts=3))
+    assert_not_enqueued(flaky.using(**options).using(max_attempts=3))
+    with pytest.raises(AssertionError, match=r"(on queue '\w+'|with priority \d) should have been enqueued"):
         assert_enqueued(flaky.using(**options))
 
 

@@ -10,21 +10,22 @@ from asyncio import CancelledError
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from typing import NoReturn
 
-from django_dhara.encoding.exceptions import causes, linked
-from django_dhara.errors import StepError, Suspended
+from django_dhara.encoding.exceptions import causes
+from django_dhara.errors import StepError
 from django_dhara.steps.running.handling import Handling, later_literals
 
 _UNDECLARED = """\
-The step {name!r} was not run, because it starts while a failed step's {error} is being handled. Declare what it is \
-for, inside the `except` or `finally` block, and then retry the task:
+The step {name!r} was not run, because it starts while {error} is being handled. Declare what it is for, inside the \
+`except` or `finally` block, and then retry the task:
 
-    with context.cleanup():  # retry the failed step first, and run this only after its last attempt
+    with context.cleanup():  # retry the code that has failed, and run this only after its last attempt
         context.step({name!r}, ...)
 
-    with context.fallback():  # run this at once, and never try the failed step again
-        context.step({name!r}, ...)"""
+    with context.fallback():  # run this at once, instead of retrying
+        context.step({name!r}, ...)
+
+If the handler ends with a Snooze, move its work into the function of the step that has failed instead."""
 
 
 def undeclared_error(name: str, error: BaseException) -> StepError:
@@ -64,17 +65,11 @@ class Declarations:
         self.cleaned_up = None
         return declaration
 
-    def leave(self, block: Declaration, error: BaseException | None, postponed_by: BaseException | None) -> None:
-        """Close a block that has ended with `error`.
-
-        A step that is left for a later run raises `Suspended`, so that no handler in the block takes that for the
-        step's own failure. Outside the block, the real exception goes on.
-        """
+    def leave(self, block: Declaration, error: BaseException | None) -> None:
+        """Close a block that has ended with `error`."""
         self._open.remove(block)
         if error is None and block.is_cleanup and block.has_steps:
             self.cleaned_up = block.error
-        if isinstance(error, Suspended) and postponed_by is not None and not self._open:
-            _raise_unchanged(postponed_by)
 
     def note_step(self) -> None:
         self.cleaned_up = None
@@ -97,11 +92,3 @@ class Declarations:
     def uncovered(self, error: BaseException) -> list[BaseException]:
         """Return the exception and those behind it, up to the first one that has a declaration."""
         return [*takewhile(lambda each: not self.covers(each), causes(error, by_context=True))]
-
-
-def _raise_unchanged(error: BaseException) -> NoReturn:
-    context = linked(error, "__context__")
-    try:
-        raise error
-    finally:
-        BaseException.__setattr__(error, "__context__", context)

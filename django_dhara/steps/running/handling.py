@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing
-from dis import get_instructions
+from dis import get_instructions, opname
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import NamedTuple
 
-from django_dhara.encoding.exceptions import linked
+from django_dhara.encoding.exceptions import causes, linked
+from django_dhara.errors import Cancel, Discard, Retry, Snooze
 
 #: These packages call the task's function. Their handlers are not part of the task.
 CALLERS = (
@@ -61,6 +62,28 @@ def is_held_back(error: BaseException) -> bool:
     """Whether an `ExitStack` holds the exception back until it has called its other callbacks."""
     frame = head_of(error)[0]
     return frame is not None and module_of(frame) == "contextlib." and is_running(frame)
+
+
+def is_raised_by_handler(error: BaseException, handled: BaseException) -> bool:
+    """Whether an exception comes from a `raise` statement in the function that has caught `handled`."""
+    last = error.__traceback__
+    while last and last.tb_next:
+        last = last.tb_next
+    return (
+        last is not None
+        and last.tb_frame is head_of(handled)[0]
+        and opname[last.tb_frame.f_code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+    )
+
+
+def is_incidental(error: BaseException, handled: BaseException) -> bool:
+    """Whether an exception has happened in the handler of `handled`, with no sign that it is meant to replace that."""
+    for each in causes(error, by_context=True):
+        if each is handled:
+            return True
+        if each.__suppress_context__ or isinstance(each, Cancel | Discard | Retry | Snooze):
+            break
+    return False
 
 
 def later_literals(error: BaseException) -> Iterator[str]:

@@ -14,7 +14,9 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NoReturn
+from weakref import WeakSet
 
 from django_dhara.encoding import exceptions, payload
 from django_dhara.encoding.exceptions import causes
@@ -39,7 +41,13 @@ from django_dhara.steps.path import StoredPath
 from django_dhara.steps.records import MAX_BYTES, Attempt, Record, display_name
 from django_dhara.steps.running.decision import Block
 from django_dhara.steps.running.declarations import Declarations, undeclared_error
-from django_dhara.steps.running.handling import Handling, handled_exception, later_literals
+from django_dhara.steps.running.handling import (
+    Handling,
+    handled_exception,
+    is_incidental,
+    is_raised_by_handler,
+    later_literals,
+)
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -111,6 +119,7 @@ class Failures:
         #: The exception that ends the run, if a step in a handler has been left for a later one.
         self.postponed_by: BaseException | None = None
         self._declarations = Declarations()
+        self._wait_timeouts: WeakSet[BaseException] = WeakSet()
 
     # ---------------------------------------------------------------------------------------------------- in a step
 
@@ -143,6 +152,7 @@ class Failures:
         """Return the exception for a wait that has timed out. No retry can change that, so no attempt follows."""
         attempts = self._steps.run.claim.max_attempts
         self._latest = _Failure(WaitTimeout(message), Attempt(attempts, attempts - 1, is_last=True), is_final=True)
+        self._wait_timeouts.add(self._latest.error)
         return self._latest.error
 
     def is_result(self, error: BaseException) -> bool:
@@ -166,11 +176,15 @@ class Failures:
 
         def enter() -> None:
             nonlocal block
-            block = self._declarations.enter(self._handled_exception(), is_cleanup=is_cleanup)
+            error = self._handled_exception()
+            if error is not None and self._ends_cleanup(error):  # it is as final as the failure that it replaces
+                replaced = self._origin(self._declarations.cleaned_up, None)
+                self._remember(_Failure(error, replaced.attempt if replaced else None, is_final=True))
+            block = self._declarations.enter(error, is_cleanup=is_cleanup)
 
         def leave(error: BaseException | None) -> None:
             if block is not None:
-                self._declarations.leave(block, error, self.postponed_by)
+                self._declarations.leave(block, error)
 
         return Block(None, leave, enter)
 
@@ -270,19 +284,19 @@ class Failures:
         handling, run = self.handling, self._steps.run
         if handling is None or handling.is_declared:
             return
-        failed = next(filter(self._is_of_failed_step, self._declarations.uncovered(handling.error)), None)
-        if failed is not None and run.rules.declared_cleanup:
+        handled = takewhile(self._is_own, self._declarations.uncovered(handling.error))
+        error = next(filter(self._needs_declaration, handled), None)
+        if error is not None and run.rules.declared_cleanup:
             self._steps.stop_if_canceled()
-            raise undeclared_error(name, failed)
-        if failed is not None or handling.outgoing is not None:
-            _log_inference_once(run.claim.function)
+            raise undeclared_error(name, error)
+        if error is not None:
+            _log_inference_once(run.claim.function, snoozes=handling.snoozes)
 
-    def _is_of_failed_step(self, error: BaseException) -> bool:
-        """A wait that has timed out does not count. It is never retried, so both declarations would mean the same."""
-        if (latest := self._latest) and (latest.error is error or isinstance(error, CancelledError)):
-            return bool(latest.store) or not isinstance(error, WaitTimeout)
-        followed = self._followed.get(id(error))
-        return bool(followed and followed.attempt) and not any(isinstance(each, WaitTimeout) for each in causes(error))
+    def _needs_declaration(self, error: BaseException) -> bool:
+        """Neither a wait nor the closing of a generator is retried, so both declarations would mean the same."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self._needs_declaration, error.exceptions))
+        return not (isinstance(error, GeneratorExit) or any(error is each for each in self._wait_timeouts))
 
     def _attempt_of(self, failure: _Failure) -> Attempt | None:
         return self._steps.run.attempt if failure.store else failure.attempt
@@ -315,7 +329,7 @@ class Failures:
             self._reach(failures.BEFORE + name)
         if not is_marked and (origin is None or origin.store):
             self._steps.stop_if_canceled()
-            self._wait_for_retry(handling)
+            self._wait_for_retry(_outgoing(handling, latest))
         if is_new and not is_marked:
             self._check_not_behind(handling, name, is_plain=origin is None)
         elif origin is None and not is_marked:
@@ -341,8 +355,8 @@ class Failures:
             add_note(error, f"The step {name!r} was not run, because an earlier run got past this place. {remedy}")
             self._postpone(error)
 
-    def _wait_for_retry(self, handling: Handling) -> None:
-        run, error = self._steps.run, handling.outgoing
+    def _wait_for_retry(self, error: BaseException | None) -> None:
+        run = self._steps.run
         if error is None or isinstance(error, Discard | Cancel):
             return
         described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
@@ -472,6 +486,15 @@ class Failures:
         self.has_promised_end |= promises and current.is_last and not (latest and latest.store)
         return current
 
+    def raise_if_postponed(self) -> None:
+        """Once `Suspended` has passed the function's handlers, raise the exception that it stands for, for hooks."""
+        if (error := self.postponed_by) is not None:
+            context = exceptions.linked(error, "__context__")
+            try:
+                raise error
+            finally:
+                BaseException.__setattr__(error, "__context__", context)
+
     def check_return(self) -> None:
         """Refuse to complete if the function has taken another path, or has not seen the value of its last step."""
         if self._may_refuse() and (divergence := self.divergence("returns") or self.path.check("returns")):
@@ -507,7 +530,9 @@ class Failures:
         """Whether a handler has raised this after its cleanup, in place of a failure that has had its attempts."""
         handled = exceptions.linked(error, "__context__")
         is_failure = isinstance(error, Exception) and not isinstance(error, Snooze | SoftTimeout)
-        return is_failure and handled is not None and handled is self._declarations.cleaned_up
+        if handled is None or handled is not self._declarations.cleaned_up:
+            return False
+        return is_failure and is_raised_by_handler(error, handled)
 
     def _handles_stored_failure(self, snooze: Snooze) -> bool:
         """Waits and calls do not count, because the released versions have let a function poll after their failures."""
@@ -516,6 +541,14 @@ class Failures:
         return is_stored and not (self._steps.run.stopping or isinstance(snooze.__context__, WaitTimeout | TaskFailed))
 
 
+def _outgoing(handling: Handling, latest: _Failure | None) -> BaseException | None:
+    """Return the exception whose retry a cleanup waits for. A `try` in a failed step's handler does not change that."""
+    error = handling.outgoing
+    if handling.is_declared and error is not None and latest and latest.store and is_incidental(error, latest.error):
+        return latest.error
+    return error
+
+
 @cache
-def _log_inference_once(function: str) -> None:
-    log_lines.CLEANUP_INFERRED.log(function=function)
+def _log_inference_once(function: str, *, snoozes: bool) -> None:
+    (log_lines.SNOOZE_INFERRED if snoozes else log_lines.CLEANUP_INFERRED).log(function=function)
