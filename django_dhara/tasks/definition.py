@@ -215,7 +215,7 @@ class Task(DjangoTask, Generic[P, R]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the function by its path, as Django 6.1 does.
 
-        `backoff` and `limits` are left out, because they may contain lambdas.
+        `backoff` and `limits` are left out, because they may contain lambdas. Version 1.0 could not load `_named`.
         """
         left_out = "func", "backoff", "limits", "_named"
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in left_out}

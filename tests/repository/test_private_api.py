@@ -1410,6 +1410,14 @@ def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     assert before == after < during
 
 
+@relies_on("Python", "dis.opname", "steps/running/handling.py")
+def test_a_traceback_shows_whether_it_began_at_a_raise_statement():
+    """Only a handler's own `raise` after its cleanup ends the retries."""
+    with pytest.raises(KeyError) as caught:
+        raise KeyError
+    assert dis.opname[caught.tb.tb_frame.f_code.co_code[caught.tb.tb_lasti]] == "RAISE_VARARGS"
+
+
 @relies_on("Python", "dis.get_instructions", "steps/inference/unwinding.py steps/running/handling.py")
 def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
     """They show whether an exception skips a step that is already stored."""

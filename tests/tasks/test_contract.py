@@ -880,7 +880,10 @@ def test_tasks_and_results_can_be_pickled(db):
         again = pickle.loads(pickle.dumps(each))
         assert again == each
         assert type(again) is Task
-        assert all(getattr(again, f.name) == getattr(each, f.name) for f in dataclasses.fields(Task))
+        assert all(
+            getattr(again, f.name) == getattr(each, f.name) for f in dataclasses.fields(Task) if f.name != "_named"
+        )
+        assert b"_named" not in pickle.dumps(each)  # version 1.0 could not load it
     result = fail.enqueue("x")
     run_all(include_scheduled=True)
     result.refresh()
