@@ -456,6 +456,7 @@ def missing_task(path: str) -> DjangoTask:
         "delay": NoDelay(),
         "stored_name": path,
         "aliases": (),
+        "_named": (),
     }
     for f in fields(Task):
         object.__setattr__(task, f.name, values.get(f.name, False if f.type == "bool" else None))
