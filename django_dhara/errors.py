@@ -263,7 +263,7 @@ class TaskInterrupted(Recorded):
 
 
 class TaskCanceled(Recorded):
-    """The task was canceled. This is recorded if a function returns after it has seen that in `context.canceled`."""
+    """The task was canceled. This is recorded if a function returns after it has seen the cancellation."""
 
 
 def exception_chain(

@@ -95,8 +95,8 @@ class Options:
     #: How long a canceled function that runs in a child process is given to clean up after it receives CancelledError.
     #: After that, the process is killed.
     cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
-    #: If a function sees a requested cancellation in `context.canceled` and then returns, its task is CANCELED, and an
-    #: atomic task rolls back. If this is off, the task is COMPLETED.
+    #: If a function sees a requested cancellation, in `context.canceled` or as a CancelledError, and then returns, its
+    #: task is CANCELED, and an atomic task rolls back. If this is off, the task is COMPLETED.
     cancel_on_return: bool = False
 
     #: Number of failed runs after which a task is marked DEAD. A lost run (one whose worker died or lost its lease)

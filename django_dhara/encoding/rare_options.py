@@ -92,6 +92,11 @@ def group(metadata: str | None) -> Any:
     return _get(_parse_if_it_has(metadata, GROUP), GROUP)
 
 
+def ends_group(metadata: Any) -> bool:
+    """Return whether the task with this metadata, parsed or as JSON text, stands for a whole chain or batch."""
+    return _get(_parse_if_it_has(metadata, GROUP_ENDS), GROUP_ENDS) is not None
+
+
 def replace_key(metadata: str | None) -> bytes | None:
     """Return the `Unique(replace=True)` key from a row's metadata (JSON text), or None if there is no valid key."""
     if not metadata or REPLACE_KEY not in metadata:

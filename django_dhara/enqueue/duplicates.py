@@ -52,7 +52,7 @@ def refuse_if_canceled(row: Row, owner: Any, result: TaskResult, options: Option
             return
     raise KeyCanceled(
         f"idempotency_key {row.key!r} of {row.function} belongs to task {result.id}, which is CANCELED, so this call "
-        "would never run. Use another key, or call revive() to run the canceled task.",
+        "would never run. Use another key, call revive() to run the canceled task, or catch KeyCanceled to skip it.",
         task_id=owner.id,
         function=row.function,
         key=row.key or "",

@@ -13,7 +13,7 @@ from secrets import token_urlsafe
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, DEAD, OPEN
+from django_dhara.database.link_sql import ANY_STATUS, COMPLETED, DEAD, NOT_COMPLETED, OPEN
 from django_dhara.database.sql import Execute, array, chunks
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.rare_options import GROUP, GROUP_ENDS
@@ -88,6 +88,32 @@ def read_groups(execute: Execute, ends: dict[str, list[UUID]]) -> dict[str, Grou
         for id_, name in execute(_MEMBERS, {"id": array([end for ids in ends.values() for end in ids])}):
             groups[name].members.append(id_)
     return groups
+
+
+_IS_HANDLER = f"SELECT true FROM dhara_task WHERE id = %(id)s AND metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead'"
+#: Selects the first to have died among the given tasks and their subtasks.
+_FIRST_DEAD = f"""/* dhara:first_dead */
+WITH RECURSIVE node(id) AS (
+    SELECT unnest(%(id)s::uuid[])
+    UNION
+    SELECT link.* FROM node CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE {NOT_COMPLETED} AND owner_id = node.id AND kind = 'PART' OFFSET 0) AS link
+)
+SELECT id FROM node CROSS JOIN LATERAL (SELECT state, finished_at FROM dhara_task WHERE id = node.id OFFSET 0) AS task
+WHERE state = 'DEAD' ORDER BY finished_at LIMIT 1
+"""
+
+
+def find_deaths(execute: Execute, handler: UUID, ends: list[UUID]) -> dict[UUID, UUID]:
+    """If `handler` has `when="dead"`, return a dead task for each of these ends whose group has one."""
+    groups = read_groups(execute, find_ends(execute, ends)) if execute(_IS_HANDLER, {"id": handler}) else {}
+    return {
+        end: dead
+        for group in groups.values()
+        for (dead,) in execute(_FIRST_DEAD, {"id": array(group.members)})
+        for end in group.ends
+    }
 
 
 #: Finds a dead task that keeps the end of a group from starting. `held` follows the waiting tasks upstream. All tasks

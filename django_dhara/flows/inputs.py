@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResult
-from django_dhara.encoding import calls, payload
+from django_dhara.database import sql
+from django_dhara.encoding import calls, payload, rare_options
 from django_dhara.encoding.annotations import is_named_tuple
 from django_dhara.encoding.jsonb import MAX_DEPTH
 from django_dhara.errors import Discard, InstanceMissing, PayloadTypeError, ResultMissing
+from django_dhara.flows import groups
 from django_dhara.results import read_results
+from django_dhara.states import State
 from django_dhara.tasks.after import MARK
 
 if TYPE_CHECKING:
@@ -99,11 +102,19 @@ def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any
 
 
 def read(database: str, task: UUID) -> dict[str, Any]:
-    """Load the results that a task receives as arguments. Pass the return value to `filled()`."""
+    """Load the results that a task receives as arguments. Pass the return value to `filled()`.
+
+    A failure handler gets the result of the task that has died in place of that of its chain or batch.
+    """
     from django_dhara.models import Link, Task
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)
     links = links.exclude(kind=Link.Kind.CALL)
     ids = dict(links.values_list("argument", "upstream_id"))
-    results = {row.id: result for row, result in read_results(Task.objects.using(database).filter(id__in=ids.values()))}
+    tasks = Task.objects.using(database)
+    found = dict(read_results(tasks.filter(id__in=ids.values())))
+    results = {row.id: result for row, result in found.items()}
+    if ends := [row.id for row in found if row.state != State.DEAD and rare_options.ends_group(row.metadata)]:
+        for end, dead in groups.find_deaths(sql.on(database), task, ends).items():
+            results.update((end, result) for _, result in read_results(tasks.filter(id=dead)))
     return {str(argument): results.get(id_) for argument, id_ in ids.items()}

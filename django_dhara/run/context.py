@@ -84,9 +84,8 @@ class Context(TaskContext, StepMethods):
         Long functions should check this, and return early or raise `TaskCanceled`. Either way, a canceled task ends as
         CANCELED. If the option `CANCEL_ON_RETURN` is off, only raising does that.
         """
-        run = self._run
-        should_stop = run.canceled or run.abandoned
-        run.has_seen_cancel |= should_stop and run.is_cancel_requested
+        if should_stop := self._run.canceled or self._run.abandoned:
+            self._run.note_stop_seen()
         return should_stop
 
     @property

@@ -78,7 +78,7 @@ from django_dhara.states import (
     TimedOut,
 )
 from django_dhara.steps import path
-from django_dhara.steps.running.step_methods import may_have_skipped_steps, steps_of
+from django_dhara.steps.running.step_methods import may_have_skipped_steps, note_caught_cancellation, steps_of
 from django_dhara.tasks import Task, positions, registry
 from django_dhara.telemetry import log_lines, tracing
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -278,6 +278,7 @@ async def _aexecute(run: Run) -> Outcome:
             if run.types:
                 await sync_to_async(_restore_arguments)(run)
             value = await _acall(run)
+            note_caught_cancellation(run)
             run.raise_if_cancel_seen()
         await _aclose_steps(run)
     except BaseException as error:

@@ -321,6 +321,7 @@ class Canceler:
         run, self._run = self._run, None
         if run is not None and self._is_running(run) and not run.was_stopped:
             run.was_stopped = True
+            run.note_stop_seen()
             greenlets.raise_in_function(exception)
 
 

@@ -21,6 +21,7 @@ from django_dhara.run import deadlines
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
 from django_dhara.tasks import Task, registry
+from django_dhara.tasks.celery_hints import is_celery_function
 from django_dhara.telemetry.task_warnings import TaskWarning
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ class Run:
     sync_context: Any = None
     #: True once `context.is_last_attempt` has told the function that no attempt follows.
     expects_no_retry: bool = field(default=False, kw_only=True)
-    #: True once `context.canceled` has told the function of a requested cancellation.
+    #: True once `context.canceled` or a CancelledError has told the function of a requested cancellation.
     has_seen_cancel: bool = field(default=False, kw_only=True)
     #: True if the function does not exist in this process.
     unknown: bool = False
@@ -181,10 +182,6 @@ class Run:
     def abandoned(self) -> bool:
         """Whether the control loop has already decided the outcome, so that the function's result is ignored."""
         return not self.stop_reasons.isdisjoint(_ABANDONED)
-
-    @property
-    def is_cancel_requested(self) -> bool:
-        return Stop.CANCELED in self.stop_reasons
 
     @property
     def lost(self) -> bool:
@@ -232,7 +229,15 @@ class Run:
         max_lost = rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)
         return max_lost != 1 if max_lost else not (self.claim.max_attempts == 1 and self.rules.start_once)
 
+    def note_stop_seen(self) -> None:
+        """Record that the function has been told to stop. If the reason is a cancellation, it knows of that now."""
+        self.has_seen_cancel |= Stop.CANCELED in self.stop_reasons
+
     def raise_if_cancel_seen(self) -> None:
         """Call this when a function has returned. If it knew of the cancellation, its work may be incomplete."""
-        if self.has_seen_cancel and self.rules.cancel_on_return:
+        if (
+            self.has_seen_cancel
+            and self.rules.cancel_on_return
+            and not is_celery_function(self.task and self.task.func)
+        ):
             raise TaskCanceled("the function returned after it had seen that its task was canceled")

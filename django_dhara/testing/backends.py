@@ -227,7 +227,8 @@ class MemoryBackend(QueueBackend):
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         entry = self.memory.find(task)
-        return {str(upstream.id): upstream.result for upstream in entry.after if str(upstream.id) in entry.inputs}
+        inputs = (upstream for upstream in entry.after if str(upstream.id) in entry.inputs)
+        return {str(upstream.id): graph.as_input(upstream, entry).result for upstream in inputs}
 
     def start_unique(self, task: UUID, key: bytes) -> bool:
         started_duplicates = [entry for entry in self.memory.entries if entry.twin_key == key and entry.claim.lease]

@@ -77,6 +77,14 @@ def with_groups(entries: list[Entry]) -> list[Entry]:
     return list(dict.fromkeys(entries + _find_reachable([*filter(_ends_group, entries)], in_same_group)))
 
 
+def as_input(upstream: Entry, receiver: Entry) -> Entry:
+    """Return the task whose result is passed for `upstream`; see `flows.inputs.read()`."""
+    if getattr(receiver.task, "when", None) != "dead" or upstream.state is State.DEAD:
+        return upstream
+    members = _find_reachable(with_groups([upstream])[1:], _needed_parts)
+    return next((member for member in members if member.state is State.DEAD), upstream)
+
+
 def find_dead_upstream(end: Entry) -> Entry | None:
     """Return a dead task that keeps the end of a chain or a batch from starting."""
     waiting = _find_reachable([end] * _ends_group(end), lambda node: node.after if node.state is State.HELD else [])
@@ -85,7 +93,7 @@ def find_dead_upstream(end: Entry) -> Entry | None:
 
 
 def _ends_group(entry: Entry) -> bool:
-    return bool(rare_options.read(entry.claim.metadata, rare_options.GROUP_ENDS))
+    return rare_options.ends_group(entry.claim.metadata)
 
 
 def have_ended(entries: list[Entry]) -> bool:

@@ -60,7 +60,7 @@ def simulate_cancel(context: Context | None = None, /) -> None:
     """Act as if the running task had just been canceled. Call this while a task runs, for example from a mock.
 
     `context.canceled` becomes true, and an `async def` function gets a CancelledError. The task is COMPLETED if the
-    function returns without having seen that flag, and otherwise CANCELED.
+    function returns without having seen either, and otherwise CANCELED.
 
     Args:
         context: a context from `make_context()`, whose function gets no CancelledError. By default, the task that is

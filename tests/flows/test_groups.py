@@ -18,6 +18,11 @@ def works(*args):
 
 
 @task
+def reports(result):
+    return result.errors[-1].traceback
+
+
+@task
 def dies():
     raise Discard("no funds")
 
@@ -96,13 +101,14 @@ def test_a_chain_does_not_cover_the_chain_that_it_waits_for():
 @pytest.mark.parametrize("culprit", [dies, adds_a_dying_part])
 def test_a_death_in_an_early_stage_starts_the_handlers_and_ends_the_wait(either_backend, culprit):
     result = chain([culprit.bind(), *[works.bind()] * 11], [works.bind()] * 25, works.bind(), works.bind())
-    handlers = [works.using(after=result.id, when="dead").enqueue(), works.using(when="dead").enqueue(result)]
+    handlers = [works.using(after=result.id, when="dead").enqueue(), reports.using(when="dead").enqueue(result)]
     with pytest.raises(WaitTimeout):
         result.wait(0)
     run()
     handlers.append(works.using(after=result, when="dead").enqueue())
     run()
     assert states(result, *handlers) == ["HELD", *["COMPLETED"] * 3]
+    assert "no funds" in handlers[1].return_value
     with pytest.raises(TaskFailed, match=r"cannot start, because task .*dies is DEAD: .*no funds"):
         result.wait(30)
 

@@ -14,7 +14,7 @@ from django_dhara.hooks import Hook
 from django_dhara.models import Step
 from django_dhara.steps.inference import unwinding
 from django_dhara.steps.running import step_failures
-from django_dhara.testing import make_context, run_all, simulate_cancel
+from django_dhara.testing import make_context, run_all, simulate_cancel, simulate_shutdown
 from tests.app.models import Book
 from tests.support.durable_runs import ascripted, bind, deploy, enqueue, fail, scripted, steps
 from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
@@ -534,3 +534,33 @@ def test_from_none_in_a_step_keeps_the_cause_out_of_its_stored_failure(effects):
 
     finish(partial(deliver, effects, error=hide))
     assert SECRET not in Step.objects.get(name="ship").types
+
+
+@pytest.mark.parametrize("is_step", [True, False])
+@pytest.mark.parametrize(("fails", "expected"), [(1, ["ship!", "ship"]), (ALWAYS, REFUNDED)])
+def test_the_plain_code_of_a_cleanup_waits_too(effects, no_source, is_step, fails, expected):
+    def body(context):
+        try:
+            effects.step(context, "ship", fails) if is_step else effects.do("ship", fails)()
+        except Declined:
+            with context.cleanup():
+                effects.append("refund")
+            raise
+
+    finish(body)
+    assert effects == expected
+
+
+@pytest.mark.parametrize("how", ["wait", "deploy"])
+def test_a_cleanup_does_not_run_while_its_task_is_only_suspended(effects, no_source, how):
+    def body(context):
+        try:
+            if how == "wait":
+                context.sleep("pause", 60)
+            elif context.lease == 1:
+                simulate_shutdown(interrupt=True)
+        finally:
+            with context.cleanup():
+                effects.append("release")
+
+    assert (resume(finish(body)).state, effects) == ("COMPLETED", ["release"])

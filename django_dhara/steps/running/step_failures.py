@@ -40,7 +40,7 @@ from django_dhara.steps.inference import unwinding
 from django_dhara.steps.path import StoredPath
 from django_dhara.steps.records import MAX_BYTES, Attempt, Record, display_name
 from django_dhara.steps.running.decision import Block
-from django_dhara.steps.running.declarations import Declarations, undeclared_error
+from django_dhara.steps.running.declarations import Declaration, Declarations, undeclared_error
 from django_dhara.steps.running.handling import (
     Handling,
     handled_exception,
@@ -180,6 +180,8 @@ class Failures:
             if error is not None and self._ends_cleanup(error):  # it is as final as the failure that it replaces
                 replaced = self._origin(self._declarations.cleaned_up, None)
                 self._remember(_Failure(error, replaced.attempt if replaced else None, is_final=True))
+            if is_cleanup and not self._steps.active:
+                self._hold_back_cleanup(error)
             block = self._declarations.enter(error, is_cleanup=is_cleanup)
 
         def leave(error: BaseException | None) -> None:
@@ -187,6 +189,23 @@ class Failures:
                 self._declarations.leave(block, error)
 
         return Block(None, leave, enter)
+
+    def _hold_back_cleanup(self, error: BaseException | None) -> None:
+        """End the run before a cleanup block if the task will go on, so that the block's plain code waits too."""
+        steps = self._steps
+        if isinstance(sys.exception(), Suspended):
+            raise Suspended
+        if error is None or self._declarations.covers(error):
+            return
+        steps.decision.stop_if_ignored()
+        if steps.run.abandoned or steps.run.lost:
+            raise error
+        origin = self._origin(error, self._latest)
+        # If an earlier run may have begun this cleanup, only the block's first step can tell; see `_mark`.
+        may_have_begun = bool(self._expected or self._optional) if steps.is_loaded else steps.run.claim.has_steps
+        if (origin is None or origin.store) and not (may_have_begun or steps.run.canceled):
+            self.handling = handling = Declaration(error, is_cleanup=True).as_handling()
+            self._wait_for_retry(_outgoing(handling, self._latest))
 
     def find_handling(self) -> Handling | None:
         """Return the exception that the function is handling. Call this on the function's own thread."""

@@ -23,6 +23,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 from django_dhara.errors import ShardError, StepError
+from django_dhara.signals import current_run
 from django_dhara.steps.records import check_name
 from django_dhara.steps.running.decision import Block
 from django_dhara.tasks import Call, Task, registry
@@ -64,6 +65,12 @@ def may_have_skipped_steps(run: Run) -> bool:
     names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
     is_checked = run.claim.has_steps is not False and run.rules.strict_replays
     return is_checked or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
+
+
+def note_caught_cancellation(run: Run | None) -> None:
+    """Call this when a coroutine has returned, which it may have done after catching a CancelledError."""
+    if run and run.stop_reasons and (task := asyncio.current_task()) and task.cancelling():
+        run.note_stop_seen()
 
 
 def no_steps() -> Block[None]:
@@ -142,10 +149,10 @@ class StepMethods:
         return f"{self._run.claim.id}:{name}"
 
     def cleanup(self) -> AbstractContextManager[None, None]:
-        """Declare that the steps in this `with` block run only after the last attempt of the code that has failed.
+        """Declare that this `with` block runs only after the last attempt of the code that has failed.
 
-        Use it inside an `except` or `finally` block. While attempts are left, the run fails at the block's first step,
-        with the exception that is being handled. If there is no exception, the steps run as usual.
+        Use it inside an `except` or `finally` block. While attempts are left, the run fails at the start of the block,
+        with the exception that is being handled. If there is no exception, the block runs as usual.
         """
         return self._steps.failures.declare(is_cleanup=True)
 
@@ -346,7 +353,9 @@ def _as_sync(function: Callable[..., Any], thread: Any = None) -> Block[Callable
             raise asyncio.CancelledError  # a cancellation between two calls does not stop the thread
         with thread.awaiting_step() if thread else nullcontext():
             value = function(*args)
-            return await value if isawaitable(value) else value
+            value = await value if isawaitable(value) else value
+        note_caught_cancellation(current_run.get())
+        return value
 
     def call_and_wait(*args: Any) -> Any:
         return async_to_sync(call)(*args)  # it must be created on the step's thread, not on the event loop

@@ -24,7 +24,6 @@ async def crawls(context, folder):
     get_canceled(context, folder)
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(60)
-    return context.canceled
 
 
 @task

@@ -220,7 +220,11 @@ def inputs_are_the_results_of_their_tasks(e):
             if life.kwargs["when"] == "succeeded":
                 is_right = got == uid
             else:
-                is_right = got in [[upstream.id, version.state] for version in upstream]
+                # A failure handler may get a member of a batch, or a part of one, whose uid extends the member's.
+                group = with_group(e, upstream) if life.kwargs["when"] == "dead" else []
+                other = e.lives.get(got[0])
+                is_member = other and e.named.get(other.kwargs["uid"].partition("/")[0]) in group and len(group) > 1
+                is_right = got in [[version.id, version.state] for version in (other if is_member else upstream)]
             if not is_right:
                 yield f"task {life.id} got {got!r} as the result of {uid}", life, upstream
 
