@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
@@ -94,7 +95,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     corrected: bool = field(default=False, compare=False)
     # The warnings, or the alias of the database that has them. They are read on demand, so that reading a result
     # neither takes longer nor waits for a lock on their table.
-    _warnings: tuple[TaskWarning, ...] | str = field(default=(), compare=False)
+    _warnings: tuple[TaskWarning, ...] | str = field(default=(), compare=False, repr=False)
 
     if TYPE_CHECKING:  # Django defines these attributes, but has no types for them without django-stubs
         id: str
@@ -268,6 +269,17 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     async def arefresh(self) -> None:
         """Asynchronous version of `refresh()`."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
+
+
+def _set_state(result: TaskResult, state: list[Any]) -> None:
+    """Unpickle a result. One of version 1.0 lacks the last field."""
+    object.__setattr__(result, "_warnings", ())
+    for each, value in zip(dataclasses.fields(result), state, strict=False):
+        object.__setattr__(result, each.name, value)
+
+
+# Before Python 3.11.4, `@dataclass` would replace a method of this name.
+TaskResult.__setstate__ = _set_state  # type: ignore[attr-defined]
 
 
 def has_typed_value(result: object) -> bool:

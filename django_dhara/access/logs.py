@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -62,25 +63,26 @@ def list_logs(alias: str, task: UUID, *, with_lines: bool = False) -> list[RunLo
     return list(logs if with_lines else logs.defer("lines"))
 
 
-def display_lines(function: str, log: RunLog, *, after: int = 0) -> DisplayedLines:
+def display_lines(function: str, log: RunLog, *, after: int = 0, cut: Callable[[str], str] = str) -> DisplayedLines:
     """Prepare the lines of a log for display.
 
     Args:
         function: the dotted path of the task's function.
         after: skip the lines up to this number.
+        cut: removes what this reader may not see. It gets each message before `REDACT_LOGS` can change it.
     """
     rows = [row for row in log.lines if row[0] > after]
-    messages = _redact_or_hide(function, [row[4] for row in rows])
+    messages = _redact_or_hide(function, [cut(row[4]) for row in rows])
     if isinstance(messages, str):
         return DisplayedLines([], messages)
     return DisplayedLines([_to_line(row, _widen_cuts(message)) for row, message in zip(rows, messages, strict=True)])
 
 
-def display_warnings(task: Task) -> list[DisplayedWarning]:
+def display_warnings(task: Task, *, cut: Callable[[str], str] = str) -> list[DisplayedWarning]:
     """Prepare the warnings of a task for display. It must have been loaded through `with_warnings()`."""
     shown = []
     for kind, message, at in warnings_of(task):
-        text = display_traceback(task.function, message, may_see_logs=False)
+        text = display_traceback(task.function, cut(message), may_see_logs=False)
         redacted = _redact_or_hide(task.function, [text]) if text else [""]
         shown.append(DisplayedWarning(kind, _widen_cuts(redacted[0]) if isinstance(redacted, list) else None, at))
     return shown

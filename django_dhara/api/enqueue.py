@@ -329,7 +329,7 @@ def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -
     )
     alias = backend_of(call.task).settings.database
     with scope.time_limited_transaction(alias):
-        row = serializers.fetch_task_row(alias, error.task_id)
+        row = serializers.fetch_task_row(alias, error.task_id, warnings=False)
         if row is not None and decision.allows(caller, row) and not isinstance(error, KeyCanceled):
             guesses.count_conflict(alias, row.id)
     if row is not None and not decision.allows(caller, row):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from uuid import UUID
 
 from django.http import HttpRequest
@@ -76,14 +78,13 @@ def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Lo
         decision.require_tasks(caller, alias, [task_id], not_found)
     if function is None:
         raise not_found
-    found = [_serialize(function, row, query.after) for row in rows if query.run in (None, row.lease)]
-    for line in (line for log in found for line in log.lines):
-        line.message = hide_other_queues(line.message, alias, caller)
+    cut = partial(hide_other_queues, alias=alias, caller=caller)
+    found = [_serialize(function, row, query.after, cut) for row in rows if query.run in (None, row.lease)]
     return Logs(logs=found)
 
 
-def _serialize(function: str, row: models.RunLog, after: int) -> Log:
-    lines, hidden = logs.display_lines(function, row, after=after)
+def _serialize(function: str, row: models.RunLog, after: int, cut: Callable[[str], str]) -> Log:
+    lines, hidden = logs.display_lines(function, row, after=after, cut=cut)
     return Log(
         run=row.lease,
         attempt=row.attempt,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
+from functools import partial
 from typing import Any
 
 from django.db.models import TextField
@@ -21,6 +21,7 @@ from django_dhara.database import sql
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
+from django_dhara.encoding.tracebacks import QUOTED_FAILURE
 from django_dhara.results import TaskResult, with_warnings
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 from django_dhara.steps.explain import describe_wait
@@ -32,8 +33,6 @@ LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", 
 _TEXT_COLUMNS = ("payload", "result", "progress", "metadata")
 #: The maximum number of failed and lost runs that a response shows for a task. Older runs are left out.
 _MAX_RUNS = 20
-#: How the message of `TaskFailed` names a task.
-_QUOTED_FAILURE = re.compile(r"(?:Task|subtask) ([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:of |was deleted)")
 
 
 def serialize_summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
@@ -91,12 +90,13 @@ def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
     texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
     options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
-    return with_warnings(rows.defer(*LARGE_COLUMNS)).annotate(**texts, options_text=options)
+    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options)
 
 
-def fetch_task_row(alias: str, id_: Any) -> Any:
-    """Fetch a row for `serialize_task`, or None if it does not exist."""
-    return with_text_columns(models.Task.objects.using(alias).filter(id=id_)).first()
+def fetch_task_row(alias: str, id_: Any, *, warnings: bool = True) -> Any:
+    """Fetch a row for `serialize_task`, or None if it does not exist. Its `warnings` may wait for a lock."""
+    rows = with_text_columns(models.Task.objects.using(alias).filter(id=id_))
+    return (with_warnings(rows) if warnings else rows).first()
 
 
 def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
@@ -119,8 +119,10 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         worker_id=row.worker_id,
         errors=_serialize_runs(row, alias, caller),
         warnings=[
-            schemas.TaskWarning(kind=kind, message=message and hide_other_queues(message, alias, caller), at=at)
-            for kind, message, at in logs.display_warnings(row)
+            schemas.TaskWarning(kind=kind, message=message, at=at)
+            for kind, message, at in logs.display_warnings(
+                row, cut=partial(hide_other_queues, alias=alias, caller=caller)
+            )
         ],
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
@@ -203,7 +205,7 @@ def parse_json_object(text: str | None) -> dict[str, Any] | None:
 
 def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:
     """Cut off an error's text where it starts to quote the failure of a task that the caller may not see."""
-    if not (caller and caller.queues and (quotes := [*_QUOTED_FAILURE.finditer(text)])):
+    if not (caller and caller.queues and (quotes := [*QUOTED_FAILURE.finditer(text)])):
         return text
     rows = models.Task.objects.using(alias).filter(id__in={quote[1] for quote in quotes})
     visible_ids = {str(id_) for id_, queue in rows.values_list("id", "queue") if decision.allows(caller, queue)}
@@ -225,8 +227,8 @@ def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list
             ended=run.ended,
             error=run.error_class,
             message=hide_other_queues(run.message, alias, caller),
-            traceback=hide_other_queues(
-                logs.display_traceback(row.function, run.traceback, may_see_logs=may_see_logs(caller)), alias, caller
+            traceback=logs.display_traceback(
+                row.function, hide_other_queues(run.traceback, alias, caller), may_see_logs=may_see_logs(caller)
             ),
             worker_id=run.worker_id,
             started_at=run.started_at,

@@ -30,6 +30,7 @@ _TAG = "tasks"
 _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
+    "warnings": [],
     "corrections": [],
 }
 #: These fields are also hidden for a unique or corrected task, because they may contain another caller's data.
@@ -98,7 +99,7 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
         return new_task.model_copy(update=hidden_fields) if stored_row else new_task
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        row = serializers.fetch_task_row(alias, result.id)
+        row = serializers.fetch_task_row(alias, result.id, warnings=not hidden_fields)
         if row is None or not decision.allows(caller, row):  # the task was deleted or moved after the commit
             raise key_conflict_error("idempotency_key")
         existing_task = serializers.serialize_task(row, alias, caller)

@@ -272,3 +272,8 @@ def skip_scan(name: str, table: str, key: str, condition: str = "true", *, by_ba
         SELECT {key} FROM {table} WHERE {condition} AND ({key}) > ({previous}) {in_backend.format("<=")}
         ORDER BY {key} LIMIT 1) AS following
 )"""
+
+
+def has_index(name: str) -> str:
+    """Return an SQL condition that skips a scan until a migration has finished building its index."""
+    return f"EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('{name}') AND indisvalid)"

@@ -17,6 +17,8 @@ from django_dhara.states import Error
 
 #: Matches the line of a traceback after which the output of a management command follows.
 OUTPUT_HEADING = re.compile(r"The output of \S+ ended with:\n")
+#: How the message of `TaskFailed` names a task.
+QUOTED_FAILURE = re.compile(r"(?:Task|subtask) ([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:of |was deleted)")
 #: Limits for `describe_exception`: the number of exceptions to show (including causes and group members), and the
 #: number of notes and frames to show for each exception.
 EXCEPTIONS_SHOWN = 20
@@ -53,6 +55,15 @@ def clean_text(text: str, *, max_bytes: int) -> str:
         return text
     data = text.encode()
     return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
+
+
+def clean_guarded_text(text: str, *, max_bytes: int) -> str:
+    """Like `clean_text()`, but drop the end if not everyone may see it, since its marker could be in the middle."""
+    data = storable(text).encode()
+    if len(data) <= max_bytes or not (OUTPUT_HEADING.search(text) or QUOTED_FAILURE.search(text)):
+        return clean_text(text, max_bytes=max_bytes)
+    head = data[: max_bytes - len(_omission_notice(len(data)))].decode("utf-8", "ignore")
+    return head + _omission_notice(len(data) - len(head.encode()))
 
 
 def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[str], str] = str) -> Error:

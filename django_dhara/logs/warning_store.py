@@ -8,6 +8,8 @@ from itertools import islice
 from time import monotonic
 from uuid import UUID
 
+import psycopg
+
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute, array
 from django_dhara.logs.store import check_lock
@@ -20,7 +22,8 @@ MAX_BATCH_TASKS, MAX_BACKLOG_TASKS = 200, 5000
 RETRY_SECONDS = 1.0
 
 #: `number` is the row to replace, or else the next free one. So repeating the statement adds nothing. The lease is not
-#: checked, because the damage is real even if the run has lost its task.
+#: checked, because the damage is real even if the run has lost its task. Rows that another transaction is deleting
+#: or erasing are skipped.
 _STORE = f"""/* dhara:store_warnings */
 INSERT INTO dhara_log (task_id, lease, attempt, claimed_at, is_complete, has_failed, total, lines)
 SELECT given.id, place.number, task.attempt, statement_timestamp(), true, false, 1,
@@ -35,6 +38,8 @@ CROSS JOIN LATERAL (
                     (array_agg(lease ORDER BY claimed_at) FILTER (WHERE {WARNING_KIND} = kind))[{MAX_PER_KIND}],
                     min(lease) - 1, -1) AS number
     FROM (SELECT * FROM dhara_log WHERE task_id = given.id OFFSET 0) AS own WHERE {IS_WARNING}) AS place
+WHERE (SELECT true FROM dhara_log WHERE task_id = given.id AND lease = place.number) IS NULL
+   OR (SELECT true FROM dhara_log WHERE task_id = given.id AND lease = place.number FOR NO KEY UPDATE SKIP LOCKED)
 ON CONFLICT (task_id, lease) DO UPDATE
 SET attempt = excluded.attempt, claimed_at = excluded.claimed_at, lines = excluded.lines
 """
@@ -62,7 +67,7 @@ class WarningWriter:
             self.pending[task] = with_warning(self.pending.get(task, ()), warning)
 
     def write(self, execute: Execute) -> None:
-        """Write the pending warnings. If their table is busy, they are kept, so that no outcome waits for it."""
+        """Write the pending warnings. If the database refuses, they are kept, so that no outcome waits for them."""
         if not self.pending or monotonic() < self._write_at:
             return
         with self._lock:
@@ -70,9 +75,10 @@ class WarningWriter:
         try:
             while remaining > 0 and self.pending:
                 remaining -= self._write_batch(execute)
-        except Busy as error:
+        except (Busy, psycopg.Error) as error:
             self._write_at = monotonic() + RETRY_SECONDS
-            log_lines.SERVICE_WAITS.log_throttled("warnings", service="The writer of warnings", reason=error)
+            reason = error if isinstance(error, Busy) else type(error).__name__
+            log_lines.SERVICE_WAITS.log_throttled("warnings", service="The writer of warnings", reason=reason)
 
     def finish(self, execute: Execute) -> None:
         self._write_at = 0.0

@@ -176,7 +176,9 @@ class _Envelope:
         if permanent_refusals:
             reason = _describe_refusals(permanent_refusals)
             log_lines.MAIL_PARTLY_REFUSED.log(task_id=self._context.task_result.id, reason=reason)
-            warn(WarningKind.RECIPIENTS_REFUSED, f"The mail server refused {' '.join(reason.split())}")
+            # With `keep_summary`, the warning outlasts the message, which the text of a reply may quote.
+            codes = _describe_refusals({address: (code, b"") for address, (code, _) in permanent_refusals.items()})
+            warn(WarningKind.RECIPIENTS_REFUSED, f"The mail server refused {codes}")
         return refusals
 
     def _hash(self, address: str) -> str:
@@ -234,6 +236,6 @@ def _describe_reply(code: int, text: bytes | str) -> str:
 
     The reply text often contains an email address, so it is omitted if task arguments are redacted.
     """
-    if is_redacting():
+    if is_redacting() or not text:
         return str(code)
     return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"

@@ -44,11 +44,11 @@ class TaskTable(NamedTuple):
     #: An SQL condition for the rows that stay when their task is erased.
     is_kept: str = "false"
 
-    def delete(self, execute: Execute, ids: Sequence[UUID]) -> bool:
-        """Delete one batch of these tasks' rows, and return whether more may remain."""
+    def delete(self, execute: Execute, ids: Sequence[UUID]) -> int:
+        """Delete one batch of these tasks' rows, and return their number."""
         if not ids:
-            return False
-        return bool(execute(_DELETE.format(noun=self.noun, is_kept=self.is_kept), {"id": array(ids)})[0][0] >= BATCH)
+            return 0
+        return int(execute(_DELETE.format(noun=self.noun, is_kept=self.is_kept), {"id": array(ids)})[0][0])
 
 
 #: Erasing only empties a warning's message. If one arrives at that very moment and keeps its message, it is deleted.
@@ -61,7 +61,7 @@ STEPS, LOGS = TaskTable("step"), TaskTable("log", _IS_KEPT_WARNING)
 def delete_steps_and_logs(execute: Execute, ids: Sequence[UUID]) -> None:
     """Delete the logs of these tasks, and one batch of their steps. `Orphans` deletes the remaining steps."""
     STEPS.delete(execute, ids)
-    while LOGS.delete(execute, ids):
+    while LOGS.delete(execute, ids) >= BATCH:
         pass
 
 
@@ -84,8 +84,8 @@ class Orphans:
         statement, parameters = _OWNERS.format(noun=self._table.noun), {"after": self._after, "limit": self._batch}
         rows = execute(statement, parameters)
         orphans = [id_ for id_, is_orphan in rows if is_orphan]
-        if self._table.delete(execute, orphans):
+        if (deleted := self._table.delete(execute, orphans)) >= BATCH:
             return self._batch
         has_more = len(rows) == self._batch
         self._after = rows[-1][0] if has_more else UUID(int=0)
-        return self._batch if has_more and (orphans or self._is_thorough) else 0
+        return self._batch if has_more and (deleted or self._is_thorough) else 0

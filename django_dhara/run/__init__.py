@@ -11,6 +11,8 @@ One run:
     timeouts.py          ends a run that has exceeded its timeout
     cutoff.py            ends the statements and transactions of a run that must stop
     isolation.py         cleans up between two runs
+    session_changes.py   recognizes statements that change a session
+    uncommitted.py       finds out whether an open transaction has writes
     lost_writes.py       decides the outcome of a run that has left a transaction open
     subtasks.py          adds subtasks, and notices if they are repeated
     forks.py             resets the signal handlers of a process that a function forks, and ends its pools

@@ -469,7 +469,8 @@ def _outcome_of_steps(run: Run, steps: Steps, error: BaseException | None) -> Ou
         if not isinstance(error, Suspended | CancelledError | BaseExceptionGroup):
             fields = {"task_id": run.claim.id, "function": run.claim.function, "step": refusal.step}
             log_lines.WAIT_CAUGHT.log_throttled(run.claim.function, exc_info=error, **fields)
-            warn(WarningKind.WAIT_CAUGHT, f"What it returned or raised after {refusal.step!r} was ignored.", run)
+            message = f"What the function returned or raised after {refusal.step!r} was ignored."
+            warn(WarningKind.WAIT_CAUGHT, message, run)
         run.exception = refusal
         return Snoozed(refusal.delay, refusal.step)
     if isinstance(refusal, StepError):

@@ -13,14 +13,13 @@ from __future__ import annotations
 import asyncio
 import decimal
 import os
-import re
 import select
 import threading
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
-from functools import cache, lru_cache, partial, wraps
+from functools import cache, partial, wraps
 from time import monotonic
 from typing import Any
 
@@ -35,45 +34,20 @@ from psycopg import Connection as PsycopgConnection
 from psycopg import Error as PsycopgError
 from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
-from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, commits, failover, spare_connections
 from django_dhara.logs.warn import warn
 from django_dhara.run import cutoff, interrupts
+from django_dhara.run.session_changes import SETS_ONLY_PATH, alters_session, text_of
 from django_dhara.run.state import Run
+from django_dhara.run.uncommitted import has_uncommitted_writes
 from django_dhara.signals import current_run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 from django_dhara.telemetry.task_warnings import WarningKind
 
-#: A space or a comment, which may stand between any two words of SQL.
-_GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
-_TEMPORARY = rf"(?:(?:local|global){_GAP}++)?temp(?:orary)?"
-#: An argument that cannot hide a comma or a parenthesis: a plain string or a placeholder, perhaps with a cast.
-_ARGUMENT = r"\s*+(?:'[^'\\]*+'|%s|%\(\w++\)s)(?:::\w++)?\s*+"
-#: Matches statements whose effect on the session may outlast the transaction. `SET LOCAL` does not match. DO and CALL
-#: match, because they can run anything, and so do nested comments, because a pattern cannot find their end. A hundred
-#: comment lines in a row match too, which ends a search that would otherwise take quadratic time.
-_ALTERS_SESSION = re.compile(
-    rf"""(?:^|;) {_GAP}*+
-             (?: set\b (?!{_GAP}++ (?:local|transaction|constraints) {_GAP})
-               | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
-       | \b (?: create {_GAP}++ (?:or {_GAP}++ replace {_GAP}++)? {_TEMPORARY}\b
-              | (?<!\binsert\s) (?<!\bmerge\s) into {_GAP}++ {_TEMPORARY} (?:{_GAP}|")
-              | update\b (?:{_GAP}|only|pg_catalog|[".])++ pg_settings\b
-              | pg_temp (?:_\d+)? "? {_GAP}*+ \.
-              | set_config "? {_GAP}*+ \( (?! (?:{_ARGUMENT},){{2}} \s*+ true \s*+ \) )
-              | (?:setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
-       | /\* (?:(?!\*/).)*? /\*
-       | \n [ \t]*+ (?:--[^\n]*+ \s*+){{100}}""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
-)
-#: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.
-_SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)
 _SAVEPOINTS = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
-#: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
-_cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
 
 
 class _ThreadState(threading.local):
@@ -135,10 +109,9 @@ def _watch_cursors() -> None:
 def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(execute)
     def mark_and_execute(self: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
-        text = _text_of(sql)
-        search = _cached_search if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search
-        if search(text) and not text.startswith("/* dhara:step_"):  # a step changes settings only for its transaction
-            setattr(self.db, "dhara_has_path" if _SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
+        text = text_of(sql)
+        if alters_session(text):
+            setattr(self.db, "dhara_has_path" if SETS_ONLY_PATH.fullmatch(text) else "dhara_altered", True)
             self.db.dhara_last_change = text
         result = execute(self, sql, *args, **kwargs)
         if self.db.in_atomic_block:
@@ -159,13 +132,6 @@ def _warn_if_transaction_ended(connection: BaseDatabaseWrapper) -> None:
             "have been repeated or lost. Remove that statement."
         )
         warn(WarningKind.TRANSACTION_ENDED, message, run)
-
-
-def _text_of(sql: Any) -> str:
-    if isinstance(sql, bytes):
-        return sql.decode(errors="replace")
-    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
-    return sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
 
 
 def _try_primary_first(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
@@ -271,7 +237,7 @@ def _close_routinely(connection: Any, close: Callable[[], None]) -> None:
 
 
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    text, connection = _text_of(sql), context["connection"]
+    text, connection = text_of(sql), context["connection"]
     usage: cutoff.Usage = getattr(connection, "dhara_usage", None) or cutoff.Usage(connection)
     try:
         usage.before_statement()
@@ -478,7 +444,7 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: 
     """Close the connection unless it is as good as new. Return whether that has rolled writes back."""
     _detach(connection)
     leftover_state = _describe_leftover_state(connection)
-    loses_writes = bool(leftover_state) and _has_uncommitted_writes(connection)
+    loses_writes = bool(leftover_state) and has_uncommitted_writes(connection)
     if leftover_state:
         log_lines.CONNECTION_LEFT.log_throttled(
             (function, leftover_state, connection.alias),
@@ -494,26 +460,6 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: 
             spare_connections.keep_or_end(connection)
         _force_close(connection)
     return loses_writes
-
-
-#: `SELECT FOR UPDATE` gets a transaction id too, and an UPDATE of no rows gets the lock too. Only a write gets both.
-_WRITE_LOCKS = """/* dhara:has_written */
-SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
-   AND mode NOT IN ('AccessShareLock', 'RowShareLock') AND pg_current_xact_id_if_assigned() IS NOT NULL
-"""
-
-
-def _has_uncommitted_writes(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the open transaction has writes or `on_commit` callbacks. If the database cannot tell, assume so."""
-    raw = _session(connection)
-    if raw is None or connection.run_on_commit:
-        return True
-    if raw.pgconn.transaction_status != TransactionStatus.INTRANS:
-        return bool(raw.pgconn.transaction_status != TransactionStatus.IDLE)
-    try:
-        return bool(raw.execute(_WRITE_LOCKS).rowcount)
-    except PsycopgError:
-        return True
 
 
 def close_all() -> None:

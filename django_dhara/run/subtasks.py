@@ -27,7 +27,7 @@ def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
     if run.earlier_parts is None:
         run.earlier_parts = backend.hash_parts(claim.id) if claim.lease > 1 and not run.is_atomic else set()
     added = backend.add_parts(*run.key, calls)
-    if run.earlier_parts and not _is_in_new_step(run):
+    if run.earlier_parts and not _is_intended(run):
         new_ids = [result.id for result in added if not result.duplicate]
         if run.earlier_parts & backend.hash_parts(claim.id, new_ids):
             run.earlier_parts = set()
@@ -36,6 +36,10 @@ def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
     return added
 
 
-def _is_in_new_step(run: Run) -> bool:
-    """Whether a step runs for the first time. Two steps may add equal calls on purpose, such as reminders."""
-    return bool(run.steps and run.steps.active) and run.claim.attempt == 1 and not run.claim.interrupted
+def _is_intended(run: Run) -> bool:
+    """Whether this code is not being repeated. Two steps, or two rounds of a poller, may add equal calls on purpose."""
+    claim, steps = run.claim, run.steps
+    is_undisturbed = claim.attempt == 1 and not claim.interrupted
+    if steps and steps.active:
+        return is_undisturbed or steps.unstored is None  # an atomic step commits only once
+    return is_undisturbed and claim.snoozed > 0 and not claim.has_steps

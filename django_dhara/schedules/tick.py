@@ -326,7 +326,7 @@ def _log_missed(plans: list[_SlotPlan], advanced: Collection[int]) -> None:
     for plan in plans:
         if plan.missed and (schedule := plan.schedule).id in advanced:
             times = {"first": to_utc(schedule.next_slot), "last": plan.missed[-1]}
-            log_lines.SCHEDULE_MISSED.log_throttled(schedule.function, schedule=schedule.name, **times)
+            log_lines.SCHEDULE_MISSED.log_throttled(schedule.id, schedule=schedule.name, **times)
 
 
 def _is_duplicate_slot(slot: datetime, existing: unique_keys.ExistingTask, now: datetime) -> bool:

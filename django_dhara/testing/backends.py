@@ -10,6 +10,7 @@ do `limits.set()` and `schedules.set()`, so they need the real backend.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -29,6 +30,7 @@ from django.utils.translation import gettext as _
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding.calls import encode_call
+from django_dhara.encoding.payload import OWN_KEYS
 from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
@@ -223,7 +225,7 @@ class MemoryBackend(QueueBackend):
     def hash_parts(self, task: UUID, ids: Sequence[str] | None = None) -> set[str]:
         parts = self.memory.find(task).parts if ids is None else map(self.memory.find, ids)
         claims = (part.claim for part in parts if part.state is not State.CANCELED)
-        return {repr((claim.function, claim.payload, claim.idempotency_key, claim.metadata)) for claim in claims}
+        return set(map(_hash_part, claims))
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         entry = self.memory.find(task)
@@ -475,3 +477,8 @@ def _new_entry(alias: str, row: Row) -> Entry:
         entry.after = graph.with_groups(entry.after)
     entry.expires_at = now + row.expires if isinstance(row.expires, timedelta) else row.expires
     return entry
+
+
+def _hash_part(claim: Claim) -> str:
+    metadata = {key: value for key, value in json.loads(claim.metadata or "{}").items() if key not in OWN_KEYS}
+    return json.dumps([claim.function, claim.payload, claim.idempotency_key, metadata], sort_keys=True)

@@ -313,7 +313,8 @@ class ClaimedRuns:
         for run in self._in_phase(*WITH_SLOT):
             executor = self.dispatcher.executor_of(run)
             log_lines.CLEANUP_CUT_SHORT.log(task_id=run.claim.id, function=run.claim.function)
-            warn.report(run, warn.new_warning(WarningKind.CLEANUP_UNFINISHED, "Its `finally` blocks may not have run."))
+            message = "The function's `finally` blocks may not have run."
+            warn.report(run, warn.new_warning(WarningKind.CLEANUP_UNFINISHED, message))
             self._end(run, _interruption(run))
             executor.stop(run)
 

@@ -187,7 +187,8 @@ class Settler:
 
     def _warn_of_lost_result(self, ending: Ending) -> None:
         if isinstance(ending.outcome, Completed):
-            self._reports.logs.warnings.add(ending.id, new_warning(WarningKind.RESULT_LOST, "The database refused it."))
+            message = "The database refused the result, or took too long to store it."
+            self._reports.logs.warnings.add(ending.id, new_warning(WarningKind.RESULT_LOST, message))
 
     def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended_ids = []

@@ -8,11 +8,14 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from django_dhara.api import schemas
+from django_dhara.api.tasks import _HIDDEN
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.testing import run_all
 from tests.app import awkward, tasks
 from tests.support.api import Api, a_secret, problem, rows
+from tests.support.logs import a_warning
 
 PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 ADD = "tests.app.tasks.add"
@@ -255,6 +258,19 @@ def test_a_replay_shows_the_current_state_of_the_task(api):
     assert api.post("/tasks", body).json()["result"] == 3
     hidden = Api(a_secret("enqueue")).post("/tasks", body).json()
     assert (hidden["status"], hidden["result"], hidden["errors"]) == ("COMPLETED", None, [])
+
+
+def test_each_field_of_a_replay_is_either_hidden_or_meant_for_its_sender(api, django_assert_max_num_queries):
+    shown = """id type status queue priority backend attempts max_attempts retrying cancel_requested idempotency_key
+        enqueued_at run_at started_at attempted_at finished_at expires_at when payload timeout keep erase erased
+        parent_id worker_id limits"""
+    assert schemas.Task.model_fields.keys() - _HIDDEN.keys() == set(shown.split())
+    api.post("/tasks", body := {"type": ADD, "payload": {"a": 1}, "idempotency_key": "k"})
+    a_warning(Task.objects.get())
+    assert api.post("/tasks", body).json()["warnings"]
+    with django_assert_max_num_queries(100) as queries:
+        assert Api(a_secret("enqueue")).post("/tasks", body).json()["warnings"] == []
+    assert not any("dhara_log" in query["sql"] for query in queries)
 
 
 def test_the_same_key_with_another_payload_is_409_and_names_both(api):

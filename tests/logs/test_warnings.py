@@ -1,7 +1,10 @@
 """How warnings are stored, found, shown and removed."""
 
+import pickle
+from unittest.mock import Mock
 from uuid import uuid4
 
+import psycopg
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
@@ -20,8 +23,9 @@ from django_dhara.pruning.cleanup import LOGS, Orphans
 from django_dhara.search import sources
 from django_dhara.stats import warned
 from django_dhara.telemetry.task_warnings import WarningKind
+from tests.app.tasks import add
 from tests.support.api import Api, a_secret
-from tests.support.logs import a_warning
+from tests.support.logs import a_log, a_warning
 from tests.support.rows import WORKER, a_task, ago
 
 pytestmark = pytest.mark.django_db
@@ -139,3 +143,62 @@ def test_only_recent_warnings_need_attention():
     RunLog.objects.update(claimed_at=ago(7200))
     for name, expected in ("1h", []), ("24h", ["warned"]):
         assert [item.kind for item in stats.overview("default", None, stats.RANGES[name]).attention] == expected
+
+
+def test_the_overview_skips_them_until_their_index_exists():
+    a_warning(a_task())
+    sql.on("default")("DROP INDEX dhara_log_warnings", {})
+    assert warned.count_recently_warned("default", None, 60) == []
+
+
+def hide_tasks(function, text):
+    return text.replace("Task", "***")
+
+
+def test_redaction_does_not_uncover_the_failure_of_another_queue(settings):
+    settings.DHARA = {"REDACT_LOGS": f"{__name__}.hide_tasks"}
+    task, text = a_task(), f"Task {a_task(queue='other').id} of pay: hunter2"
+    a_warning(task, text)
+    a_log(task, text)
+    for path in "", "/logs":
+        shown = Api(a_secret(queues=["default"])).get(f"/tasks/{task.id}{path}").text
+        assert ("this token cannot see" in shown, "hunter2" in shown) == (True, False)
+
+
+def test_shortening_does_not_separate_guarded_text_from_its_marker():
+    for marker in "", f"Task {uuid4()} of pay", "The output of pay ended with:\n":
+        message = new_warning(WarningKind.PATH_CHANGED, f"{'é' * 5000}{marker}{'é' * 5000}hunter2").message
+        assert ("hunter2" in message) == (not marker)
+        assert len(message.encode()) <= 8000
+
+
+def test_kept_warnings_do_not_keep_pruning_going():
+    for _ in range(3):
+        a_warning(a_task("COMPLETED", metadata=ERASED))
+    assert Orphans(LOGS, 2)(sql.on("default")) == 0
+
+
+@pytest.mark.parametrize("error", [psycopg.errors.InsufficientPrivilege, psycopg.DatabaseError])
+def test_an_error_of_the_database_does_not_reach_the_settler(error, caplog):
+    writer, execute = warning_store.WarningWriter(), Mock(side_effect=error("hunter2"))
+    writer.add(uuid4(), new_warning(WarningKind.PATH_CHANGED, "hunter2"))
+    writer.write(execute)
+    assert (error.__name__ in caplog.text, "hunter2" in caplog.text) == (True, False)
+
+
+def test_a_locked_warning_is_skipped(commits):
+    a_warning(task := a_task())
+    with psycopg.connect(**connection.get_connection_params()) as other, sql.time_limit("default", 2):
+        other.execute("DELETE FROM dhara_log")
+        a_warning(task)
+    assert messages() == []
+
+
+def test_results_and_tasks_that_were_pickled_by_1_0():
+    result = add.enqueue(1)
+    old = object.__new__(type(result))
+    old.__setstate__(result.__getstate__()[:-1])
+    assert (old.warnings, pickle.loads(pickle.dumps(old))) == ((), result)
+    restore, (path, options) = add.__reduce__()
+    assert "_group" not in options  # as in 1.0
+    assert restore(path, options).using(priority=1).enqueue(1)

@@ -70,7 +70,7 @@ def test_only_the_deferred_recipients_are_retried(smtp, caplog, configure, keeps
     assert f"{CY}: 550 No such user" in caplog.text
     assert (run_once().state, smtp.recipients) == ("COMPLETED", [[ANN], [BOB]])
     [warning] = task_backends["default"].get_result(str(row.id)).warnings  # it outlasts the erased message
-    assert warning[:2] == ("recipients_refused", f"The mail server refused {CY}: 550 No such user" if keeps else "")
+    assert warning[:2] == ("recipients_refused", f"The mail server refused {CY}: 550" if keeps else "")
 
 
 def test_a_message_that_reached_someone_is_not_dead_when_the_rest_is_refused(smtp):

@@ -193,7 +193,7 @@ def test_the_state_of_a_transaction_can_be_read_and_reset(own):
     "Django",
     "on_commit run_on_commit savepoint_state",
     "contrib/celery/_locks.py contrib/celery/_sending.py enqueue/general.py pruning/pins.py "
-    "checkpoints.py run/isolation.py testing/*",
+    "checkpoints.py run/isolation.py run/uncommitted.py testing/*",
 )
 def test_commit_callbacks_are_a_list_of_triples(own):
     """Checkpoints replace and drop their own callbacks, and the test backends run those of a task."""

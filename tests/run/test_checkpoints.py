@@ -228,6 +228,8 @@ def test_a_snooze_that_loses_all_checkpoints_of_its_run_is_logged(commits, monke
 
     left_by(function)
     assert logged.log_throttled.called == (rolled_back > committed)
+    warnings = perform.get_result(str(Task.objects.get().id)).warnings
+    assert [each.kind for each in warnings] == ["checkpoints_lost"] * (rolled_back > committed)
 
 
 @pytest.mark.parametrize("alias", ["default", "other"])

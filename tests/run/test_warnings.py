@@ -1,12 +1,18 @@
 """What a run notices becomes a warning of its task, with the database and in memory."""
 
 import pytest
+from django.db import connection, transaction
+from django.db.backends.sqlite3.base import DatabaseWrapper
 
+from django_dhara import Discard, Retry, Snooze, revive
+from django_dhara.run import isolation
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES
 from django_dhara.testing import run_all, run_one
 from tests.app import warned
 from tests.app.models import Note
+from tests.app.tasks import add
 from tests.defaults.rows.open_transactions import leave_open
+from tests.support.durable_runs import enqueue
 
 INSERT = "INSERT INTO app_note (text) VALUES ('lost')"
 
@@ -98,3 +104,72 @@ def test_a_task_from_before_the_switch_only_gets_a_warning(db, request):
     leave_open.enqueue(True)
     request.getfixturevalue("new_defaults")
     assert run_one().state == "COMPLETED"
+
+
+@pytest.mark.parametrize("loses", [True, False])
+def test_a_manual_transaction_on_sqlite(db, monkeypatch, tmp_path, loses):
+    other = DatabaseWrapper({**connection.settings_dict, "NAME": tmp_path / "db", "OPTIONS": {}}, "lite")
+    other.set_autocommit(False)
+    other.cursor().execute("CREATE TABLE note (text)").execute("INSERT INTO note VALUES (1)")
+    if not loses:
+        other.commit()
+    with monkeypatch.context() as patch:
+        patch.setattr(isolation.connections, "all", lambda initialized_only: [other])
+        assert isolation.release_all("function", reuse=False) == ["lite"] * loses
+
+
+def test_a_manual_commit_loses_no_writes_although_callbacks_remain(commits):
+    def body(context):
+        transaction.set_autocommit(False)
+        with transaction.atomic():
+            transaction.on_commit(Note.objects.create().delete)
+        transaction.commit()
+
+    assert (kinds(enqueue(body)), Note.objects.count()) == ([], 1)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_an_atomic_step_never_repeats_subtasks(either, atomic):
+    def body(context):
+        for name in "ab":
+            context.step(name, lambda: len(context.add(add.bind(1))), atomic=atomic)
+            if context.attempt == 1:
+                raise Retry(0)
+
+    assert kinds(enqueue(body)) == ["subtasks_repeated"] * (not atomic)
+
+
+def test_a_poller_may_add_equal_subtasks_but_a_replay_may_not(either):
+    def poll(context):
+        context.add(add.bind(1))
+        if endings:
+            raise endings.pop()
+
+    def replay(context):
+        context.add(add.bind(1))
+        context.sleep("nap", 60)
+
+    endings = [Snooze(0)]
+    result = enqueue(poll)
+    assert (kinds(result), result.state) == ([], "COMPLETED")
+    assert kinds(enqueue(replay)) == ["subtasks_repeated"]
+
+
+def test_a_revived_task_is_not_a_poller(db):
+    def body(context):
+        context.add(add.bind(1))
+        raise Discard("no")
+
+    result = enqueue(body)
+    assert kinds(result) == []
+    revive(result.id)
+    assert kinds(result) == ["subtasks_repeated"]
+
+
+def test_the_options_of_a_subtask_are_not_compared(either):
+    def body(context):
+        context.add(add.using(keep=3600 * context.attempt).bind(1))
+        if context.attempt == 1:
+            raise Retry(0)
+
+    assert kinds(enqueue(body)) == ["subtasks_repeated"]

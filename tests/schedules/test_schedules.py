@@ -465,3 +465,14 @@ def test_a_long_gap_is_recorded_in_part_and_needs_attention_until_the_next_run(d
     run(at + 99.5 * HOUR)
     assert (Slot.objects.count(), missed_levels()) == (tick.MAX_MISSED_SLOTS, ["warning"])
     assert (len(run(at + 100 * HOUR)), missed_levels()) == (1, [])
+
+
+def test_each_schedule_logs_its_gap_and_a_skipped_slot_does_not_make_up_for_it(db, caplog):
+    for name in "ab":
+        at = schedules.set(name, every(hours=1, missed="none"), add.bind(1)).next_slot
+    run(at)
+    run(at + 1.5 * HOUR)
+    assert (len(run(at + 2 * HOUR)), missed_levels()) == (0, ["warning"])
+    assert caplog.text.count("no worker started them in time") == 2
+    sql.on("default")("DROP INDEX dhara_slot_missed", {})
+    assert missed_levels() == []

@@ -113,7 +113,7 @@ def test_a_wait_stands_whatever_the_function_does_about_it(ending, caplog):
             return value
 
     result = enqueue(body)
-    assert [run.outcome.verb for run in work()] == ["snooze"]
+    assert [(run.outcome.verb, run.warnings[0].kind) for run in work()] == [("snooze", "wait_caught")]
     assert "had to wait at 'pause'" in caplog.text
     pass_deadlines(), work()
     assert outcome(result) is None

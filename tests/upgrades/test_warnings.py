@@ -12,7 +12,9 @@ def test_the_previous_version_erases_and_prunes_warnings(crews, database, tables
     database.rows("UPDATE dhara_task SET function = %s", "tests.app.warned.complain")
     assert crews["present"].run("dhara_worker", "--burst").ends(60) == 0
     stats = crews["present"].run("dhara_stats")
-    stats.says("3 tasks of")
+    stats.ends(60)
+    if tables == "present":  # without its index, the overview leaves them out
+        stats.says("3 tasks of")
     database.rows("""UPDATE dhara_task SET metadata = '{"dhara.options": {"erase": true}}' WHERE id = %s""", erased)
     database.rows("UPDATE dhara_task SET finished_at = now() - interval '1 minute'")
     database.rows("UPDATE dhara_task SET finished_at = now() - interval '1 year' WHERE id = %s", pruned)

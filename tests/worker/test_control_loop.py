@@ -107,6 +107,16 @@ def test_the_last_outcomes_get_a_second_try_on_a_new_session(worker, failures, h
     assert finish.call_count == worker._session.open.call_count == tries
 
 
+def test_a_function_that_outlasts_its_worker_gets_a_warning(worker, monkeypatch):
+    monkeypatch.setattr(worker._runs, "interrupt", Mock())
+    monkeypatch.setattr(worker._runs.dispatcher, "start", Mock())
+    monkeypatch.setattr(worker._runs.dispatcher, "executor_of", Mock())
+    worker._runs.take([a_run().claim], inf)
+    [run] = worker._runs.runs
+    worker._runs.release()
+    assert [each.kind for each in run.warnings] == ["cleanup_unfinished"]
+
+
 def test_a_function_that_has_just_returned_is_not_interrupted(worker, monkeypatch):
     monkeypatch.setattr(worker._runs.dispatcher, "start", Mock())
     worker._runs.take([a_run().claim], inf)
