@@ -271,6 +271,15 @@ def test_each_job_of_a_thread_pool_passes_through_submit():
     assert submit.call_count == 2
 
 
+@relies_on("Django", "django.utils.datastructures.MultiValueDict", "encoding/snapshots.py")
+def test_a_multi_value_dict_shows_only_the_last_value_of_each_key():
+    """A copy of the arguments must therefore not be made from its `items()`."""
+    from django.utils.datastructures import MultiValueDict
+
+    values = MultiValueDict({"a": [1, 2]})
+    assert (dict(values.items()), dict(values.lists())) == ({"a": 2}, {"a": [1, 2]})
+
+
 @relies_on("Python", "_get_running_loop _set_running_loop", "run/child_main.py run/isolation.py")
 def test_a_running_event_loop_can_be_hidden():
     """Django does not even close a connection on a thread on which a function has left an event loop running."""
