@@ -27,7 +27,7 @@ AT_START = {
     "workers",
     "tasks": "after arguments backends calls celery_checks celery_hints definition discovery instances options "
     "parameters registry routing scopes shards static_types",
-    "telemetry": "counters log_lines log_receivers optimizations tracing",
+    "telemetry": "counters log_lines log_receivers optimizations task_warnings tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.
 SINGLE_THREADED = ("contrib.", "doctor", "management.", "testing")
