@@ -166,7 +166,14 @@ def is_last_loss(row: str) -> str:
     The values are compared as jsonb rather than cast to numbers, because one invalid value would make the cast, and so
     the whole statement, fail.
     """
-    return f"""coalesce(
-        CASE WHEN {row}.metadata IS NOT NULL
-             THEN to_jsonb({row}.lost + 1) >= {row}.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost'] END,
-        {row}.max_attempts = 1 OR {row}.lost + 1 >= %(max_lost)s::int)"""
+    return f"""CASE WHEN {sets_max_lost(row)}
+        THEN to_jsonb({row}.lost + 1) >= {row}.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost']
+        ELSE {is_last_loss_by_default(row)} END"""
+
+
+def is_last_loss_by_default(row: str) -> str:
+    return f"({row}.max_attempts = 1 OR {row}.lost + 1 >= %(max_lost)s::int)"
+
+
+def sets_max_lost(row: str) -> str:
+    return f"({row}.metadata -> '{OPTIONS_KEY}' -> 'max_lost' IS NOT NULL)"

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, FrequentStatement, array, compile_queryset, condition, number, text
-from django_dhara.encoding.payload import OPTIONS_KEY
-from django_dhara.encoding.rare_options import is_last_loss
+from django_dhara.encoding.rare_options import is_last_loss, is_last_loss_by_default, sets_max_lost
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.lanes import ALL_QUEUE_LANES, IN_READY_INDEX, NAMED_QUEUE_LANES
@@ -263,7 +262,9 @@ FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', 
 _IS_LAST_LOSS = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 #: All Celery tasks set `max_lost`. Their `revoke()` and `inspect()` need to tell a prefetched task from a running one.
 CONFIRMS_START = f"""(%(max_lost)s::int IS NOT NULL AND (task.expires_at IS NOT NULL AND task.started_at IS NULL
-    OR task.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost'] IS NOT NULL))"""
+    OR {sets_max_lost("task")}))"""
+#: The same as `_IS_LAST_LOSS OR CONFIRMS_START`, but it reads the metadata only once. Nearly every task has some.
+_MUST_RECORD_START = f"({CONFIRMS_START} OR %(max_lost)s::int IS NOT NULL AND {is_last_loss_by_default('task')})"
 
 #: A safety margin, in seconds. A saved scan position (`ClaimView`) is at least this far behind the time of the scan.
 #: This lets the next claim find tasks that had been enqueued, but not yet committed, when the scan ran.
@@ -396,9 +397,10 @@ MUST_NOT_START = {
     "confirms_start": CONFIRMS_START,
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
-    "is_paused": f"""coalesce(%(renames)s::jsonb ->> task.function, task.function) = ANY (ARRAY(
-        SELECT coalesce(%(renames)s::jsonb ->> name, name) FROM dhara_override
-        WHERE backend = %(backend)s AND is_function AND {PAUSED}))""",
+    "is_paused": f"""task.function = ANY (ARRAY(
+        SELECT unnest(newest || ARRAY(SELECT key FROM jsonb_each_text(%(renames)s::jsonb) WHERE value = newest))
+        FROM (SELECT coalesce(%(renames)s::jsonb ->> name, name) AS newest FROM dhara_override
+              WHERE backend = %(backend)s AND is_function AND {PAUSED}) AS paused))""",
 }
 
 
@@ -412,9 +414,9 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, confirms_start: s
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
     return _START_RUN.format(
-        must_record_start=f"({_IS_LAST_LOSS} OR {confirms_start})",
+        must_record_start=_MUST_RECORD_START if confirms_start == CONFIRMS_START else _IS_LAST_LOSS,
         is_last_loss=f"task.attempted_at IS NULL AND {_IS_LAST_LOSS}",
-        confirms_start=confirms_start,
+        confirms_start=f"task.attempted_at IS NULL AND {confirms_start}",
         times=times,
         **columns,
     )

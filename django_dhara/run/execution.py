@@ -179,7 +179,7 @@ def execute(run: Run) -> Outcome:
 def _execute(run: Run) -> Outcome:
     try:
         _send_task_started(run)
-        if run.claim.metadata is not None:
+        if rare_options.REPLACE_KEY in (run.claim.metadata or ""):
             _refuse_if_replaced(run)
         _read_results(run)
         call = _execute_atomic if run.is_atomic else _execute_plain
@@ -387,7 +387,8 @@ def _send_task_started(run: Run) -> None:
     """Send `task_started`. Call this outside an atomic run's transaction, so that a failing receiver can't abort it."""
     current_task.set(run.claim.id)
     current_run.set(run)
-    keeps_order.set(bool(run.task and run.task.takes_context))
+    if (takes_context := bool(run.task and run.task.takes_context)) is not keeps_order.get():
+        keeps_order.set(takes_context)
     try:
         if has_active_receivers(task_started, logging.INFO):
             send_signal(task_started, run.backend, task_result=build_run_result(run, State.RUNNING))

@@ -163,6 +163,7 @@ class Run:
     earlier_parts: set[str] | None = field(default=None, kw_only=True)
     #: The exception that was being handled outside the function, as when `InlineBackend` runs it in an `except` block.
     outer_error: BaseException | None = field(default_factory=sys.exception)
+    _rules: int | None = field(default=None, init=False)
 
     @property
     def key(self) -> tuple[UUID, int]:
@@ -171,7 +172,9 @@ class Run:
     @property
     def rules(self) -> Options:
         """The options with the rules under which the task was enqueued. Read each of `defaults.RULES` from here."""
-        return self.options.for_task(rare_options.rules(self.claim.metadata))
+        if self._rules is None:
+            self._rules = rare_options.rules(self.claim.metadata)
+        return self.options.for_task(self._rules)
 
     @property
     def canceled(self) -> bool:
@@ -235,9 +238,7 @@ class Run:
 
     def raise_if_cancel_seen(self) -> None:
         """Call this when a function has returned. If it knew of the cancellation, its work may be incomplete."""
-        if (
-            self.has_seen_cancel
-            and self.rules.cancel_on_return
-            and not is_celery_function(self.task and self.task.func)
-        ):
+        if not self.has_seen_cancel or is_celery_function(self.task and self.task.func):
+            return
+        if self.rules.cancel_on_return:
             raise TaskCanceled("the function returned after it had seen that its task was canceled")

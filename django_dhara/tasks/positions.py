@@ -44,13 +44,18 @@ def plain_metadata(function: Callable[..., Any], takes_context: bool, rules: int
 
 def refuse_moved(task: DjangoTask, metadata: str, count: int) -> None:
     """Raise ArgumentsError if one of a stored task's `count` positional arguments has moved."""
-    if f'"{rare_options.LAYOUT}": "{_layout_of(task.func, task.takes_context)}"' in metadata:  # saves parsing it
+    if _stored_text(task.func, task.takes_context) in metadata:  # saves parsing it
         return
     if reason := describe_move(task, rare_options.layout(metadata), count):
         raise ArgumentsError(
             f"{task.module_path} was not called, because {reason}. Restore the order of the parameters and add new "
             "ones at the end, or correct the arguments of this task."
         )
+
+
+@lru_cache(maxsize=10_000)
+def _stored_text(function: Callable[..., Any], takes_context: bool) -> str:
+    return f'"{rare_options.LAYOUT}": "{_layout_of(function, takes_context)}"'
 
 
 def describe_move(task: DjangoTask, stored_layout: str | None, count: int) -> str | None:
