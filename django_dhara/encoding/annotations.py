@@ -153,10 +153,15 @@ class FunctionAnnotations:
         self._positional: list[Annotation] = []
         self._by_name: dict[str, Annotation] = {}
         self._by_parameter: dict[str, Annotation] = {}
+        #: The positions and names of the parameters that accept None as their default, as in `note: str = None`.
+        self.optional: set[int | str] = set()
         self._other_positional = self._other_keywords = Annotation("the parameter")
         for parameter in [*declared.parameters.values()][takes_context:]:
             annotation = Annotation(f"the parameter {parameter.name!r}", _or_any(parameter.annotation), namespace)
             self._by_parameter[parameter.name] = annotation
+            if parameter.default is None:
+                is_keyword = parameter.kind is Parameter.KEYWORD_ONLY
+                self.optional |= {parameter.name} if is_keyword else {parameter.name, len(self._positional)}
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 self._other_positional = annotation
             if parameter.kind is Parameter.VAR_KEYWORD:

@@ -49,6 +49,8 @@ def from_json(
     encoded_call, annotations = payload.encode(args, kwargs, max_bytes=max_bytes), annotations_of(task)
 
     def convert(argument: int | str, value: Any) -> Any:
+        if value is None and argument in annotations.optional:
+            return None
         root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
         stored_value, note = _find_previous(argument, annotations, previous)
         if note:
