@@ -10,6 +10,8 @@ from django.core.management import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, connections
 
 from django_dhara import shards
+from django_dhara.errors import Suspended
+from django_dhara.signals import current_run
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
 
@@ -60,9 +62,16 @@ def recording(context):
     try:
         yield
     except BaseException as error:
-        event("end", ok=False, **described(error), **run_of(context))
+        event("end", ok=False, **described(_stands_for(error)), **run_of(context))
         raise
     event("end", ok=True, **run_of(context))
+
+
+def _stands_for(error):
+    """A cleanup that waits for a retry leaves the function with `Suspended`, in place of the function's failure."""
+    run = current_run.get()
+    postponed_by = run.steps.failures.postponed_by if run and run.steps else None
+    return postponed_by if isinstance(error, Suspended) and postponed_by else error
 
 
 def described(error):
