@@ -199,7 +199,7 @@ class Suspended(BaseException):
     """
 
     def __init__(self, delay: float = 0.0, step: str = "") -> None:
-        super().__init__(f"the task continues at {step!r} in a later run")
+        super().__init__(f"the task continues at {step!r} in a later run" if step else "the task continues later")
         self.delay, self.step = delay, step
 
 

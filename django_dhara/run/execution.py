@@ -223,7 +223,7 @@ def _raise_if_postponed(run: Run) -> None:
 
 def _load_skipped_steps(run: Run) -> None:
     if may_have_skipped_steps(run):
-        steps_of(run).load_for_return()
+        steps_of(run).load_unasked()
 
 
 def _execute_atomic(run: Run) -> Outcome:
@@ -314,7 +314,7 @@ async def _aclose_steps(run: Run) -> None:
 
 async def _aload_skipped_steps(run: Run) -> None:
     if may_have_skipped_steps(run):
-        await sync_to_async(steps_of(run).load_for_return)()
+        await sync_to_async(steps_of(run).load_unasked)()
 
 
 def _refuse_if_replaced(run: Run) -> None:

@@ -60,7 +60,7 @@ def make_context(
 
     Most keyword arguments are the values of the context's attributes. All attempts before `attempt` count as failures,
     and `lease` defaults to `attempt`. Steps run, sleeps return at once, and a wait without a value raises `Suspended`.
-    After a failure, the steps in `context.cleanup()` raise it too, unless `attempt` is the last one.
+    After a failure, `context.cleanup()` raises it too, unless `attempt` is the last one.
 
     Args:
         task: supplies the options, such as `max_attempts`, limits and metadata. Pass `task.bind(...)` if the function
@@ -212,7 +212,8 @@ class _DirectSteps(SimulatedSteps):
                 self.suspend(inf, name)
         result = self._results.get(name, [])
         if result is TaskFailed or result is WaitTimeout or isinstance(result, TaskFailed | WaitTimeout):
-            raise self.failures.raised(result() if isinstance(result, type) else result)
+            error = result() if isinstance(result, type) else result
+            raise self.failures.timed_out(error) if isinstance(error, WaitTimeout) else self.failures.raised(error)
         return [result]
 
     def suspend(self, seconds: float, name: str) -> NoReturn:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.utils import timezone
@@ -82,7 +83,8 @@ def as_input(upstream: Entry, receiver: Entry) -> Entry:
     if getattr(receiver.task, "when", None) != "dead" or upstream.state is State.DEAD:
         return upstream
     members = _find_reachable(with_groups([upstream])[1:], _needed_parts)
-    return next((member for member in members if member.state is State.DEAD), upstream)
+    dead = [member for member in members if member.state is State.DEAD]
+    return min(dead, key=attrgetter("finished_at"), default=upstream)
 
 
 def find_dead_upstream(end: Entry) -> Entry | None:

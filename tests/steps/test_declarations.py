@@ -564,3 +564,65 @@ def test_a_cleanup_does_not_run_while_its_task_is_only_suspended(effects, no_sou
                 effects.append("release")
 
     assert (resume(finish(body)).state, effects) == ("COMPLETED", ["release"])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_plain_cleanup_waits_if_a_replay_fails_before_its_first_step(effects, no_source, is_async):
+    def connect(context):
+        try:
+            if context.lease == 2:
+                raise Declined
+        except Declined:
+            with context.cleanup():
+                effects.append("refund")
+            raise
+
+    def body(context):
+        connect(context)
+        context.sleep("pause", 60)
+
+    async def abody(context):
+        connect(context)
+        await context.asleep("pause", 60)
+
+    result = finish(abody, ascripted) if is_async else finish(body)
+    assert (result.state, len(result.errors), effects) == ("COMPLETED", 1, [])
+
+
+def test_a_cleanup_in_a_generator_does_not_run_while_its_task_is_only_suspended(effects, no_source):
+    def rooms(context):
+        try:
+            yield "room"
+        finally:
+            with context.cleanup():
+                effects.append("release")
+
+    def body(context):
+        with closing(rooms(context)) as each:
+            for _ in each:
+                context.sleep("pause", 60)
+
+    assert (finish(body).state, effects) == ("COMPLETED", ["release"])
+
+
+def test_an_error_that_replaces_a_discard_does_not_repeat_a_cleanup_without_steps(effects, no_source):
+    def body(context):
+        try:
+            effects.step(context, "ship", ALWAYS, Discard)
+        except Discard as error:
+            with context.cleanup():
+                effects.append("refund")
+            raise KeyError from error
+
+    assert (finish(body).state, effects) == ("DEAD", ["ship!", "refund"])
+
+
+@pytest.mark.parametrize("timeout", [WaitTimeout, WaitTimeout("late")])
+def test_a_supplied_timeout_of_a_call_needs_no_declaration(effects, settings, timeout):
+    settings.DHARA = {"DEFAULTS": "1.1"}
+    context = make_context(calls={"quote": timeout})
+    try:
+        context.run("quote", bind(fail), timeout=1)
+    except WaitTimeout:
+        effects.step(context, "guess")
+    assert effects == ["guess"]

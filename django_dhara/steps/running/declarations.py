@@ -68,7 +68,7 @@ class Declarations:
     def leave(self, block: Declaration, error: BaseException | None) -> None:
         """Close a block that has ended with `error`."""
         self._open.remove(block)
-        if error is None and block.is_cleanup and block.has_steps:
+        if error is None and block.is_cleanup:
             self.cleaned_up = block.error
 
     def note_step(self) -> None:

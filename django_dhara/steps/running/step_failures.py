@@ -12,11 +12,15 @@ import sys
 from asyncio import CancelledError, sleep
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
+
+from django.core.exceptions import SynchronousOnlyOperation
+from django.utils.asyncio import async_unsafe
 
 from django_dhara.encoding import exceptions, payload
 from django_dhara.encoding.exceptions import causes
@@ -148,12 +152,12 @@ class Failures:
         self._latest = _Failure(error, store=store)
         return error
 
-    def timed_out(self, message: str) -> BaseException:
-        """Return the exception for a wait that has timed out. No retry can change that, so no attempt follows."""
+    def timed_out(self, error: WaitTimeout) -> BaseException:
+        """Like `raised`, for a wait that has timed out. No retry can change that, so no attempt follows."""
         attempts = self._steps.run.claim.max_attempts
-        self._latest = _Failure(WaitTimeout(message), Attempt(attempts, attempts - 1, is_last=True), is_final=True)
-        self._wait_timeouts.add(self._latest.error)
-        return self._latest.error
+        self._latest = _Failure(error, Attempt(attempts, attempts - 1, is_last=True), is_final=True)
+        self._wait_timeouts.add(error)
+        return error
 
     def is_result(self, error: BaseException) -> bool:
         return self._latest is not None and self._latest.error is error
@@ -195,14 +199,17 @@ class Failures:
         steps = self._steps
         if isinstance(sys.exception(), Suspended):
             raise Suspended
+        steps.decision.stop_if_ignored()
         if error is None or self._declarations.covers(error):
             return
-        steps.decision.stop_if_ignored()
         if steps.run.abandoned or steps.run.lost:
             raise error
+        if steps.run.claim.has_steps and not steps.is_loaded:
+            with suppress(SynchronousOnlyOperation):  # a coroutine cannot query here, so its cleanup waits in any case
+                async_unsafe(steps.load_unasked)()
         origin = self._origin(error, self._latest)
         # If an earlier run may have begun this cleanup, only the block's first step can tell; see `_mark`.
-        may_have_begun = bool(self._expected or self._optional) if steps.is_loaded else steps.run.claim.has_steps
+        may_have_begun = bool(self._expected or self._optional)
         if (origin is None or origin.store) and not (may_have_begun or steps.run.canceled):
             self.handling = handling = Declaration(error, is_cleanup=True).as_handling()
             self._wait_for_retry(_outgoing(handling, self._latest))
@@ -538,7 +545,7 @@ class Failures:
     def explain_if_final(self, error: BaseException) -> bool:
         """Return whether a retry is pointless or unsafe after this exception, and if so, say why in a note."""
         origin = self._origin(error, self._latest)
-        is_final = self._ends_cleanup(error) if origin is None else origin.is_final
+        is_final = self._ends_cleanup(error) or (origin is not None and origin.is_final)
         if note := self.divergence("has failed") or (is_final and _FINAL):
             add_note(error, note)
         if is_endless := origin is None and isinstance(error, Snooze) and self._handles_stored_failure(error):

@@ -29,6 +29,7 @@ from django_dhara.errors import (
     Suspended,
     TaskCanceled,
     TaskFailed,
+    WaitTimeout,
 )
 from django_dhara.logs.warn import warn
 from django_dhara.run.interrupts import raise_if_due
@@ -246,7 +247,7 @@ class Steps:
                 record = self.change(record, state=StepState.DONE)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.timed_out(f"The message {name!r} did not arrive in time.")
+                raise self.failures.timed_out(WaitTimeout(f"The message {name!r} did not arrive in time."))
             return self._decode_message(record, returns)
 
     def _compare_time(self, record: Record, seconds: float | None) -> Record:
@@ -280,7 +281,7 @@ class Steps:
                 record = self._finish_calls(record, calls, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.timed_out(f"The tasks of {name!r} did not end in time.")
+                raise self.failures.timed_out(WaitTimeout(f"The tasks of {name!r} did not end in time."))
             if record.state is StepState.FAILED:
                 raise self.failures.replay(record, name, TaskFailed(json.loads(record.value or "null")))
             with _explained(name, "cannot be restored"):
@@ -358,8 +359,8 @@ class Steps:
         self.is_loaded = True
         self.failures.loaded()
 
-    def load_for_return(self) -> None:
-        """Load the steps although the function has asked for none, so that its return is checked against them."""
+    def load_unasked(self) -> None:
+        """Load the steps although the function has asked for none, to check its return or a cleanup against them."""
         connection = connections[self.run.options.database]
         if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
             connection.close()  # a connection that has timed out must not make the function run again
