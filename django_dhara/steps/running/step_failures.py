@@ -152,8 +152,9 @@ class Failures:
         self._latest = _Failure(error, store=store)
         return error
 
-    def timed_out(self, error: WaitTimeout) -> BaseException:
-        """Like `raised`, for a wait that has timed out. No retry can change that, so no attempt follows."""
+    def timed_out(self, message: str | WaitTimeout) -> BaseException:
+        """Return the exception for a wait that has timed out. No retry can change that, so no attempt follows."""
+        error = WaitTimeout(message) if isinstance(message, str) else message
         attempts = self._steps.run.claim.max_attempts
         self._latest = _Failure(error, Attempt(attempts, attempts - 1, is_last=True), is_final=True)
         self._wait_timeouts.add(error)

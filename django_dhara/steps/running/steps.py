@@ -29,7 +29,6 @@ from django_dhara.errors import (
     Suspended,
     TaskCanceled,
     TaskFailed,
-    WaitTimeout,
 )
 from django_dhara.logs.warn import warn
 from django_dhara.run.interrupts import raise_if_due
@@ -247,7 +246,7 @@ class Steps:
                 record = self.change(record, state=StepState.DONE)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.timed_out(WaitTimeout(f"The message {name!r} did not arrive in time."))
+                raise self.failures.timed_out(f"The message {name!r} did not arrive in time.")
             return self._decode_message(record, returns)
 
     def _compare_time(self, record: Record, seconds: float | None) -> Record:
@@ -281,7 +280,7 @@ class Steps:
                 record = self._finish_calls(record, calls, ignore_result=ignore_result)
             self._used_names.add(name)
             if record.state is StepState.TIMED_OUT:
-                raise self.failures.timed_out(WaitTimeout(f"The tasks of {name!r} did not end in time."))
+                raise self.failures.timed_out(f"The tasks of {name!r} did not end in time.")
             if record.state is StepState.FAILED:
                 raise self.failures.replay(record, name, TaskFailed(json.loads(record.value or "null")))
             with _explained(name, "cannot be restored"):
