@@ -44,7 +44,9 @@ def test_a_burst_waits_for_tokens_and_keeps_the_order(crew, database):
 def test_held_and_pending_tasks_share_a_worker_by_priority(crew):
     kinds = [(mail, 3), (count, 2), (mail, 1), (count, 1), (mail, 0)]
     enqueue_many(each.using(priority=priority).bind(f"{priority} {each.name}") for each, priority in kinds * 3)
-    assert crew.run("dhara_worker", "--burst", "--concurrency", "1", DHARA_MAX_PREFETCH=0).ends(30) == 0
+    # A worker that only learns of a limit from its first task puts that task back, and others can overtake it.
+    env = {"DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.limited"]}', "DHARA_MAX_PREFETCH": 0}
+    assert crew.run("dhara_worker", "--burst", "--concurrency", "1", **env).ends(30) == 0
     assert marks() == ["3 mail"] * 3 + ["2 count"] * 3 + ["1 mail", "1 count"] * 3 + ["0 mail"] * 3
 
 

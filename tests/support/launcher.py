@@ -24,7 +24,7 @@ from example_project.localdb.place import PROJECT
 #: Django cannot apply them.
 SPECIAL = ("DHARA_TEST_LOG", "DHARA_TEST_SCRIPT_NAME", "DHARA_TEST_SPANS", "DHARA_TEST_EVENTS", "PROMETHEUS_")
 #: Variables that require a fresh interpreter: for a preloaded library, and for a worker that restarts itself.
-OWN = {"LD_PRELOAD", "DHARA_TEST_DEBUG"}
+OWN = {"LD_PRELOAD", "DHARA_TEST_SETTINGS", "DHARA_TEST_DEBUG"}
 SETTINGS = "tests.settings"
 #: A launcher serves many tests, so it must not get the variables of the one that happens to need it first.
 INHERITED = {name: value for name, value in os.environ.items() if not name.startswith(("DHARA_", "DJANGO_"))}
