@@ -106,6 +106,7 @@ def commands_help() -> str:
 COMMANDS = (
     "dhara_worker",
     "dhara_reaper",
+    "dhara_adopt",
     "dhara_prune",
     "dhara_pause",
     "dhara_resume",

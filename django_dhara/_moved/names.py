@@ -408,7 +408,8 @@ RENAMED: dict[str, dict[str, str]] = {
         "supports_held_tasks": "_moved.old_tables.supports_held_tasks",
     },
     "database.session": {
-        "POOLER_LOOKS": "POOLER_CHECKS",
+        "POOLER_CHECKS": "database.ownership.POOLER_CHECKS",
+        "POOLER_LOOKS": "database.ownership.POOLER_CHECKS",
         "SERVER_SHARE": "SERVER_TIMEOUT_FRACTION",
         "plain_parameters": "serializable_parameters",
     },

@@ -195,8 +195,8 @@ class Options:
     #: sooner, but if the database server crashes just after a task has started, the task may also run on another
     #: worker; see [Database](database.md#slow-disks).
     durable_claims: bool = True
-    #: Use prepared statements to enqueue tasks and to complete atomic tasks on persistent connections, unless they go
-    #: through a pooler. Leave this off if anything runs DISCARD ALL on Django's connections.
+    #: Use prepared statements to enqueue tasks and to complete atomic tasks on persistent connections, unless a pooler
+    #: may share their sessions. Leave this off if anything runs DISCARD ALL on Django's connections.
     prepared_enqueues: bool = False
     #: If a function's connection would be closed after the run, as with `CONN_MAX_AGE = 0`, reset its session and pass
     #: it on to a run that follows within half a second. If this is off, each such run opens a new connection.
@@ -430,7 +430,7 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
     if "parse" in option.metadata:
         return option.metadata["parse"](raw)
     if isinstance(default, bool):
-        return _parse_bool(raw)
+        return parse_bool(raw)
     if isinstance(default, tuple):
         return _parse_dotted_paths(raw)
     if "choices" in option.metadata:
@@ -449,7 +449,7 @@ def _parse_number_or_auto(name: str, raw: Any) -> Any:
         raise ValueError(f'{error} or "auto"') from None
 
 
-def _parse_bool(raw: Any) -> bool:
+def parse_bool(raw: Any) -> bool:
     words = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
     if isinstance(raw, bool):
         return raw

@@ -16,7 +16,15 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.conf.defaults import VERSIONS, parse_version
-from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr, url_field
+from django_dhara.conf.options import (
+    Problem,
+    get_env,
+    number_field,
+    parse_bool,
+    parse_field_value,
+    short_repr,
+    url_field,
+)
 
 #: The minimum length of a secret in the settings, such as OBSERVE_TOKEN.
 MIN_SECRET_LENGTH = 16
@@ -73,6 +81,23 @@ def parse_addresses(raw: Any) -> tuple[str, ...]:
     raise ValueError("must be a list of email addresses")
 
 
+def _parse_environment(raw: Any) -> str:
+    name = "" if raw is None else raw
+    if not (isinstance(name, str) and name.strip().isprintable()):
+        raise ValueError('must be a name, such as "production"')
+    return name.strip().lower()
+
+
+def _parse_databases(raw: Any) -> tuple[str, ...]:
+    """Read aliases of DATABASES. True stands for all of them."""
+    with suppress(ValueError):
+        return tuple(settings.DATABASES) if parse_bool(raw or False) else ()
+    aliases = raw.replace(",", " ").split() if isinstance(raw, str) else raw
+    if not (isinstance(aliases, (list, tuple, set)) and all(alias in [*settings.DATABASES] for alias in aliases)):
+        raise ValueError(f"must be True, or a list of aliases in DATABASES ({', '.join(settings.DATABASES)})")
+    return tuple(aliases)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectSettings:
     """The settings in `DHARA`. Each key is the field's name in uppercase."""
@@ -80,6 +105,14 @@ class ProjectSettings:
     #: The version whose [defaults](../howto/upgrades.md#adopt-the-new-defaults) all backends use. Set it to "1.1" in a
     #: new project.
     defaults: str = field(default=VERSIONS[0], metadata={"parse": parse_version})
+
+    #: The name of this environment, such as "production". Workers only serve a database that was
+    #: [adopted](../howto/backups.md) under the same name. The variable `DHARA_ENVIRONMENT` overrides this.
+    environment: str = field(default="", metadata={"parse": _parse_environment})
+    #: The aliases in `DATABASES` whose pooler or proxy gives each connection
+    #: [a session of its own](../topics/database.md#session-poolers-and-proxies), or `True` for all. The variable
+    #: `DHARA_PRIVATE_SESSIONS` overrides this.
+    private_sessions: tuple[str, ...] = field(default=(), metadata={"parse": _parse_databases})
 
     #: Modules to import in addition to each app's `tasks` and `topics`, such as `["shop.jobs"]`. A package is imported
     #: with its submodules, and `"*.jobs"` stands for the `jobs` module of each app. See
@@ -154,6 +187,8 @@ class ProjectSettings:
 
 
 KEYS: dict[str, Field[Any]] = {setting.name: setting for setting in fields(ProjectSettings)}
+#: The environment variables for the settings that differ between deployments of the same code.
+VARIABLES = {"DHARA_ENVIRONMENT": "ENVIRONMENT", "DHARA_PRIVATE_SESSIONS": "PRIVATE_SESSIONS"}
 
 
 def read() -> ProjectSettings:
@@ -173,8 +208,9 @@ def find_problems() -> Iterator[Problem]:
     if not isinstance(dhara_setting, Mapping):
         yield Problem("shape", "", "DHARA", f"must be a dict, not {type(dhara_setting).__name__}.")
         return
-    for key, raw in dhara_setting.items():
-        where = f"DHARA[{key!r}]"
+    overrides = _read_variables()
+    for key, raw in {**dhara_setting, **overrides}.items():
+        where = f"environment variable DHARA_{key}" if key in overrides else f"DHARA[{key!r}]"
         if _setting_name(key) is None:
             yield Problem("unknown", str(key), where, "is not a setting of django_dhara.")
             continue
@@ -191,7 +227,7 @@ def read_with_fallbacks() -> ProjectSettings:
     if not isinstance(dhara_setting, Mapping):
         return ProjectSettings()
     values: dict[str, Any] = {}
-    for key, raw in dhara_setting.items():
+    for key, raw in {**dhara_setting, **_read_variables()}.items():
         if name := _setting_name(key):
             with suppress(ValueError):
                 values[name] = _parse_value(name, raw)
@@ -203,6 +239,10 @@ def is_admin_function(name: str) -> bool:
     if any(problem.kind != "value" or problem.option == "ADMIN_FUNCTIONS" for problem in find_problems()):
         return False
     return any(fnmatchcase(name, pattern) for pattern in read_with_fallbacks().admin_functions)
+
+
+def _read_variables() -> dict[str, str]:
+    return {key: value for variable, key in VARIABLES.items() if (value := get_env(variable))}
 
 
 def _parse_value(name: str, raw: Any) -> Any:

@@ -15,15 +15,17 @@ from typing import Any
 import psycopg
 from psycopg.pq import TransactionStatus
 
+from django_dhara.database.ownership import is_private_sql
+
 #: The server ignores a cancel request that arrives before its statement, so the request is repeated at this interval.
 REPEAT_SECONDS = 0.1
 
 #: During a statement, the server checks this often whether the client is still there.
 _CHECK_INTERVAL = "100ms"
-#: Behind a pooler, the process ids differ. The setting would then reach other clients, so it is left alone.
+#: In a shared session, the setting would reach other clients, so it is left alone.
 _WATCH_CLIENT = f"""/* dhara:watch_client */
 SELECT pg_catalog.set_config('client_connection_check_interval', '{_CHECK_INTERVAL}', false)
-WHERE pg_catalog.pg_backend_pid() = {{}} AND pg_catalog.current_setting('client_connection_check_interval', true) = '0'
+WHERE {{}} AND pg_catalog.current_setting('client_connection_check_interval', true) = '0'
 """
 #: Restores the setting after RESET ALL.
 KEEP_WATCHING = f"; SET client_connection_check_interval = '{_CHECK_INTERVAL}'".encode()
@@ -99,7 +101,7 @@ def watch_client(alias: str, raw: psycopg.Connection[Any]) -> None:
         return
     autocommit, raw.autocommit = raw.autocommit, True
     try:
-        is_set = raw.execute(_WATCH_CLIENT.format(raw.info.backend_pid)).rowcount == 1
+        is_set = raw.execute(_WATCH_CLIENT.format(is_private_sql(alias, raw))).rowcount == 1
     except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):  # such as a server on Windows
         is_set = False
     raw.autocommit, vars(raw)["dhara_is_watched"] = autocommit, is_set

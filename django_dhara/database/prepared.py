@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import psycopg
 
+from django_dhara.database.ownership import find_ownership
 from django_dhara.telemetry.optimizations import expect, is_usable
 
 #: A connection starts using prepared statements only after it has run this many statements. If the connection lasts for
@@ -35,7 +36,7 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         setattr(raw, __name__, cursors := _Cursors(raw))
     if not cursors.may_prepare:
         with connection.wrap_database_errors:
-            cursors.count_down()
+            cursors.count_down(connection.alias)
         return None
     cursor: _Cursor = cursors[statement, raw.info.encoding]
     connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - wrap it as `cursor()` does
@@ -80,11 +81,10 @@ class _Cursors(dict[tuple[str, str], "_Cursor"]):
     def __missing__(self, key: tuple[str, str]) -> _Cursor:
         return self.setdefault(key, _Cursor(self._raw))
 
-    def count_down(self) -> None:
+    def count_down(self, alias: str) -> None:
         self.remaining -= 1
-        # If the two process ids differ, the connection goes through a pooler, so prepared statements are not safe.
         if not self.remaining:
-            self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
+            self.may_prepare = find_ownership(alias, self._raw).is_private
 
 
 class _Cursor(psycopg.RawCursor[Any]):

@@ -8,6 +8,8 @@ arrives, not even the server's own timeout error.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
+from functools import partial
 from selectors import PollSelector
 from time import monotonic
 from typing import Any
@@ -19,6 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
 from django_dhara.database import failover
+from django_dhara.database.ownership import Ownership, find_ownership, proves_sharing, read_server_pid
 from django_dhara.database.prepared import number_parameters
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
@@ -41,8 +44,8 @@ _BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
 #: The function of PostgreSQL that warns of a commit that no standby has confirmed. Unlike the warning, its name is not
 #: translated.
 _WAITS_FOR_STANDBY = "SyncRepWaitForLSN"
-#: How many times to check whether a pooler shares sessions.
-POOLER_CHECKS = 10
+#: The time limit for each statement on the second connection of a probe for shared sessions.
+_PROBE_SECONDS = 1.0
 
 
 #: A firewall may drop connections that are idle for a long time. With these settings, the OS detects that within a
@@ -103,14 +106,23 @@ class Session:
         self.name = name
         self.deadline_seconds = deadline_seconds
         self.dsn = dsn
-        #: Whether to use prepared statements. False behind a pooler, which may switch server sessions at any time.
+        #: Whether to use prepared statements. They need a private session.
         self.prepares = True
-        #: Whether the connection goes through a pooler. If so, session settings must not be changed or relied on.
-        self.is_pooled = False
+        self.ownership = Ownership.DIRECT
         self._connection: _Connection | None = None
         self._cursors: dict[str, psycopg.RawCursor[Any]] = {}
         #: The session's purpose, used as a metric label: the second word of a name such as "dhara worker 0198...".
         self._metric_label = (*name.split(), "")[1]
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether the connection goes through a pooler or a proxy."""
+        return self.ownership is not Ownership.DIRECT
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the session's settings may be changed and relied on."""
+        return self.ownership.is_private
 
     def hurry(self) -> None:
         """Limit every statement, including the current one, to 2 seconds. Called when the worker is stopping."""
@@ -188,19 +200,10 @@ class Session:
         return failover.Primary(self.raw.info.host, failover.address_of(self.raw), started_at)
 
     def shares_sessions(self, other: Session) -> bool:
-        """Whether a pooler in transaction mode shares server sessions between this session and others.
-
-        The check does not use LISTEN or SET, because their effects would persist in a shared session. Instead it
-        compares backend process ids. A transaction pooler reveals itself in one of two ways: it assigns the server
-        session that `other` has just used, or it assigns a different server session each time.
-        """
-        if not self.is_pooled:
-            return False
-        own_pids, other_pids = set(), set()
-        for _ in range(POOLER_CHECKS):
-            own_pids |= set(self.execute(_BACKEND_PID))
-            other_pids |= set(other.execute(_BACKEND_PID))
-        return len(own_pids) > 1 or bool(own_pids & other_pids)
+        """Whether a probe proves that a pooler shares this session with other connections."""
+        return not self.is_private and proves_sharing(
+            lambda: self.execute(_BACKEND_PID)[0][0], lambda: other.execute(_BACKEND_PID)[0][0]
+        )
 
     def close(self) -> None:
         """Close the connection without waiting for the server."""
@@ -252,7 +255,19 @@ def _is_ready(connection: _Connection, events: int) -> bool:
         return bool(selector.select(0))
 
 
-def _connect(session: Session) -> _Connection:
+def probe_sharing(alias: str, raw: psycopg.Connection[Any], dsn: str = "") -> bool:
+    """Open a second connection, and return whether it proves that `raw` shares its session."""
+    session = Session(alias, "dhara probe", deadline_seconds=_PROBE_SECONDS, dsn=dsn)
+    try:
+        with closing(_open_connection(session)) as other:
+            return proves_sharing(partial(read_server_pid, raw), partial(read_server_pid, other))
+    except (Disconnected, psycopg.OperationalError):
+        if raw.pgconn.transaction_status != psycopg.pq.TransactionStatus.IDLE:
+            raise  # the caller's own connection has failed
+        return False  # a pooler in session mode may have no second session to spare
+
+
+def _open_connection(session: Session) -> _Connection:
     try:
         # A custom engine may fetch the password from a service that is unavailable.
         parameters: dict[str, Any] = connections[session.alias].get_connection_params()
@@ -270,6 +285,11 @@ def _connect(session: Session) -> _Connection:
     except (psycopg.Error, OSError) as error:
         raise Disconnected(one_line(error)) from error
     connection.session = session
+    return connection
+
+
+def _connect(session: Session) -> _Connection:
+    connection = _open_connection(session)
     connection.add_notice_handler(connection.on_notice)
     if not session.dsn:
         failover.watch(session.alias, connection)
@@ -330,9 +350,9 @@ def _configure_session(connection: _Connection) -> None:
     if is_standby:
         raise psycopg.OperationalError("the server is a read-only standby")
     failover.try_first(connection.info.host, failover.address_of(connection)[1])
-    # The two process ids differ if the connection goes through a pooler.
-    session.is_pooled = pid != connection.info.backend_pid
-    if session.is_pooled:
+    probe = partial(probe_sharing, session.alias, connection, session.dsn)
+    session.ownership = find_ownership(session.alias, connection, server_pid=pid, probe=probe)
+    if not session.is_private:
         # Leave the settings unchanged, because a pooler would leak them to other clients. If the pooler's sessions use
         # an isolation level stricter than READ COMMITTED, statements will need more retries.
         session.prepares = False

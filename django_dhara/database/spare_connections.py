@@ -26,6 +26,7 @@ from psycopg.pq import ExecStatus
 
 from django_dhara.compat import signature
 from django_dhara.database import abort, commits, prepared
+from django_dhara.database.ownership import find_ownership
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
@@ -175,7 +176,7 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
         session.raw._adapters = AdaptersMap(parameters.get("context", psycopg).adapters)  # noqa: SLF001
     else:
         session = _Session(connect(parameters), connection.alias, parameters, monotonic())
-        if not _is_own_session(session.raw):
+        if not _is_private(connection.alias, session.raw):
             _unsuitable_aliases.add(connection.alias)
             return session.raw
         if time_zone := connection.timezone_name:  # saves Django a query when it initializes the connection
@@ -185,11 +186,10 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
     return session.raw
 
 
-def _is_own_session(raw: psycopg.Connection[Any]) -> bool:
-    """Whether the connection leads straight to PostgreSQL. A pooler reports a process id of its own."""
+def _is_private(alias: str, raw: psycopg.Connection[Any]) -> bool:
     raw.autocommit = True  # Django sets this again
     try:
-        return raw.execute("SELECT pg_backend_pid()").fetchone() == (raw.info.backend_pid,)
+        return find_ownership(alias, raw).is_private
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # another server that speaks PostgreSQL's protocol
         return False
     except BaseException:

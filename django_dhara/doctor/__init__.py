@@ -51,7 +51,7 @@ SERVER_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
 TABLE_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.check_extra_columns, schema.check_storage_parameters, schema.check_table_properties,
     schema.check_dependent_objects, vacuum.check_dead_rows, vacuum.check_ready_index_size, vacuum.check_transaction_ids,
-    vacuum.check_locks, server.check_async_connections,
+    vacuum.check_locks, server.check_async_connections, fleet.check_environment,
 )  # fmt: skip
 #: Checks that compare the tables with the models. They run only if all migrations are applied.
 MODEL_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (

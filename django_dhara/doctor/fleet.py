@@ -8,11 +8,25 @@ from typing import Any
 
 from django_dhara.conf import defaults
 from django_dhara.conf.shards import sharded_backends
-from django_dhara.doctor.context import BackendContext
+from django_dhara.database.environment import find_mismatch
+from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.models.tasks import IN_LINE, WAITING
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import can_store
+
+OTHER_ENVIRONMENT = ProblemType(
+    "dhara.D127", Severity.ERROR,
+    "The database does not belong to this environment",
+    "Workers with these settings run no tasks or schedules, and send no alerts or heartbeats.",
+    "See docs/howto/backups.md.",
+)  # fmt: skip
+
+
+def check_environment(case: DatabaseContext) -> Iterator[Finding]:
+    if mismatch := find_mismatch(case.execute, case.database):
+        yield OTHER_ENVIRONMENT.finding(mismatch)
+
 
 NO_LIVE_WORKER = ProblemType(
     "dhara.D070", Severity.ERROR,

@@ -13,6 +13,7 @@ import psycopg
 from django.db import connections
 
 from django_dhara.database.notify import Listener
+from django_dhara.database.ownership import Ownership
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
@@ -190,7 +191,7 @@ def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
             yield SESSION_TIMEOUT.finding(description, name=name, undo=reset_instructions(case, name))
     name = "idle_session_timeout"
     value = float(case.settings[name]) / 1000
-    if value and not case.session.is_pooled and any(backend.settings.notify for backend in case.backends):
+    if value and case.session.is_private and any(backend.settings.notify for backend in case.backends):
         description = f"{name} is {format_duration(value)}"
         yield SESSION_TIMEOUT.finding(description, name=name, undo=reset_instructions(case, name))
 
@@ -251,10 +252,11 @@ FROM dhara_worker WHERE {current.is_alive_sql()}
 
 
 def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
-    if case.session.is_pooled:
-        return  # workers connect to the pooler, not directly to the server
+    if not case.session.is_private:
+        return  # many connections may share one session
     for row in connection_limits.read_limits(case.execute):
-        if row.used >= row.max_allowed * case.limits.connection_share:
+        # A pooler keeps sessions open that are free for the next client.
+        if not case.session.is_pooled and row.used >= row.max_allowed * case.limits.connection_share:
             description = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
             yield CONNECTIONS_USED.finding(description, used=row.used, most=row.max_allowed)
         if case.has_table:
@@ -280,7 +282,7 @@ ASYNC_CONNECTIONS = ProblemType(
 
 
 def check_async_connections(case: DatabaseContext) -> Iterator[Finding]:
-    if case.session.is_pooled or case.needs_migration:
+    if not case.session.is_private or case.needs_migration:
         return
     workers = [counts for backend in case.backend_contexts() for counts in _count_worker_connections(backend)]
     for_others, for_coroutines = map(sum, zip(*workers, strict=True))
@@ -304,15 +306,24 @@ def _count_worker_connections(backend: BackendContext) -> Iterator[tuple[int, in
 POOLED = ProblemType(
     "dhara.D021", Severity.INFO,
     "Django connects through a connection pooler",
-    "In transaction mode, workers use no prepared statements, cannot set timeouts on the server, and are not woken by"
-    " new tasks unless LISTEN_DSN bypasses the pooler. dhara_migrate must bypass it, too.",
-    "See docs/topics/database.md, PgBouncer.\n"
-    "Set DISABLE_SERVER_SIDE_CURSORS = True for this database in DATABASES.",
+    "The pooler may share sessions between connections. So workers use no prepared statements, reuse no connections "
+    "and set no timeouts on the server, and dhara_migrate must bypass the pooler.",
+    "If each connection has a session of its own, as in session mode, add this database to DHARA['PRIVATE_SESSIONS'].\n"
+    "In transaction mode, set DISABLE_SERVER_SIDE_CURSORS = True for it. See docs/topics/database.md, PgBouncer.",
+)  # fmt: skip
+NOT_PRIVATE = ProblemType(
+    "dhara.D126", Severity.ERROR,
+    "PRIVATE_SESSIONS includes a database whose sessions are shared",
+    "Settings, locks and prepared statements would reach the pooler's other clients. Workers and dhara_migrate refuse "
+    "to start if they notice that.",
+    "Remove this database from PRIVATE_SESSIONS, or connect through a pooler in session mode.",
 )  # fmt: skip
 
 
 def check_pooler(case: DatabaseContext) -> Iterator[Finding]:
-    if case.session.is_pooled:
+    if case.session.ownership is Ownership.CONTRADICTED:
+        yield NOT_PRIVATE.finding("a connection did not keep its session to itself from one transaction to the next")
+    elif not case.session.is_private:
         yield POOLED.finding("the server's process id differs from the one reported when connecting")
 
 

@@ -146,7 +146,7 @@ class Watch:
         """
         execute = self._session.execute
         has_ended, queue = self._read_status()
-        if not has_ended and self._options.notify and not self._session.is_pooled:
+        if not has_ended and self._options.notify and self._session.is_private:
             execute(f'LISTEN "{links.CHANNEL}"')
             links.insert(execute, [links.NewLink(str(UUID(int=0)), self._task, "WATCH")])
             notify.send_on(execute, self._alias, [queue])

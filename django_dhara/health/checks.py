@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
+from django_dhara.database.environment import find_mismatch
 from django_dhara.database.sql import Execute
 from django_dhara.stats import current, rules
 from django_dhara.telemetry.log_lines import one_line
@@ -115,7 +116,7 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
             "worker", False, f"worker {name} has not sent a heartbeat for {heartbeat_age:.0f} s (limit {limit:g} s)"
         )
     if not slots:
-        causes = "its child processes have not started, or its functions cannot use the database"
+        causes = "its child processes have not started, its functions cannot use the database, or ENVIRONMENT differs"
         return CheckResult("worker", False, f"worker {name} is alive, but cannot run tasks: {causes}")
     state = "is draining" if is_draining else "is alive"
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
@@ -165,6 +166,9 @@ def _run_checks_on_database(
         is_healthy = is_healthy and result.is_good
         yield result
     if is_healthy and worker_filter is not None:
+        if mismatch := find_mismatch(execute, alias):  # a new copy still has the heartbeats of the original's workers
+            yield CheckResult("environment", False, mismatch)
+            return
         names = [backend.alias for backend in backends]
         for group in [names] if worker_filter.who else [[name] for name in names]:
             yield check_worker(execute, group, worker_filter)

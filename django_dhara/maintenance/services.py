@@ -8,6 +8,7 @@ from typing import Protocol
 import psycopg
 
 from django_dhara.conf import Options
+from django_dhara.database.environment import EnvironmentGuard
 from django_dhara.database.session import Busy, Disconnected, Session, one_line
 from django_dhara.database.sql import Execute, is_not_migrated
 from django_dhara.telemetry import log_lines
@@ -45,6 +46,7 @@ def run_services(services: list[Service], options: Options, name: str) -> int:
         The exit code.
     """
     session = Session(options.database, name, deadline_seconds=options.deadline_seconds)
+    guard = EnvironmentGuard(options.database, name, session.execute)
     waker, is_stopping, retry_at = Waker(), [False], 0.0
 
     def stop() -> None:
@@ -56,16 +58,18 @@ def run_services(services: list[Service], options: Options, name: str) -> int:
 
     with waker.on_signals(stop):
         while not is_stopping[0]:
-            results = [_try_tick(service, session) for service in services if service.due_at <= monotonic()]
+            results = [_try_tick(service, session, guard) for service in services if service.due_at <= monotonic()]
             retry_at = 0.0 if all(results) else monotonic() + RETRY_SECONDS
             waker.sleep_until(next_due_at)
     session.close()
     return 0
 
 
-def _try_tick(service: Service, session: Session) -> bool:
+def _try_tick(service: Service, session: Session, guard: EnvironmentGuard) -> bool:
     try:
         session.open()
+        if not guard.allows_work():
+            return False
         service.tick(session.execute)
     except (Disconnected, Busy, psycopg.Error) as error:
         if isinstance(error, Disconnected) and error.is_shortage:

@@ -15,6 +15,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from time import monotonic, sleep
 from typing import Any
 
@@ -24,7 +25,8 @@ from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 
-from django_dhara.database.session import one_line
+from django_dhara.database.ownership import CONTRADICTION, Ownership, find_ownership
+from django_dhara.database.session import one_line, probe_sharing
 
 #: The advisory lock's key ("dhara_mg" in ASCII). It must never change between releases. The lock is per database.
 LOCK_KEY = int.from_bytes(b"dhara_mg", "big")
@@ -41,10 +43,10 @@ WHERE lock.locktype = 'advisory' AND lock.granted AND lock.objsubid = 1
   AND lock.classid::bigint << 32 | lock.objid::bigint = %s
 """
 _POOLER_MESSAGE = (
-    "The connection to DATABASES[{alias!r}] goes through a pooler (the server reports process {server_pid}, the "
-    "pooler {client_pid}), so the migration lock would be held by a session that other clients share. Connect to the "
-    "server directly with --dsn or DHARA_MIGRATE_DSN, such as 'host=db.internal port=5432'. All other connection "
-    "parameters are taken from DATABASES."
+    "The connection to DATABASES[{alias!r}] goes through a pooler or a proxy, so other clients may share the session "
+    "that holds the migration lock. If each connection has a session of its own, as in PgBouncer's session mode, set "
+    "DHARA['PRIVATE_SESSIONS'] = [{alias!r}], or DHARA_PRIVATE_SESSIONS={alias} for this command only. Otherwise, "
+    "connect to the server directly with --dsn or DHARA_MIGRATE_DSN, such as 'host=db.internal port=5432'."
 )
 _LOCK_LOST_MESSAGE = (
     "The session migrating DATABASES[{alias!r}] has lost its lock{reason}. Another dhara_migrate may hold it now. "
@@ -147,6 +149,7 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, report: Call
     Raises:
         CommandError: the connection cannot hold a lock, or another process still has it.
     """
+    _require_private_session(connection.alias, connection.connection)
     _name_session(connection)
     lock = Lock(connection)
     _wait_for_lock(lock, wait_seconds, report)
@@ -156,16 +159,16 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, report: Call
         lock.release()
 
 
-def _name_session(connection: Any) -> None:
-    """Reject pooled connections, and set application_name so that waiting processes can show who holds the lock."""
-    client_pid = connection.connection.info.backend_pid
+def _require_private_session(alias: str, raw: psycopg.Connection[Any]) -> None:
+    ownership = find_ownership(alias, raw, probe=partial(probe_sharing, alias, raw))
+    if not ownership.is_private:
+        message = CONTRADICTION if ownership is Ownership.CONTRADICTED else _POOLER_MESSAGE
+        raise CommandError(message.format(alias=alias))
+
+
+def _name_session(connection: BaseDatabaseWrapper) -> None:
+    """Set application_name, so that waiting processes can show who holds the lock."""
     with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_backend_pid()")
-        [server_pid] = cursor.fetchone()
-        if server_pid != client_pid:  # a pooler reports fake process ids to its clients
-            raise CommandError(
-                _POOLER_MESSAGE.format(alias=connection.alias, server_pid=server_pid, client_pid=client_pid)
-            )
         name = f"dhara migrate {socket.gethostname()}:{os.getpid()}"
         cursor.execute("SELECT set_config('application_name', %s, false)", [name[:63]])
 

@@ -16,7 +16,7 @@ from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
 from django_dhara.models.logs import RunLog
-from django_dhara.models.records import AppliedMigration, BulkChange, Token
+from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter, Summary
@@ -57,6 +57,7 @@ __all__ = [
     "Attempt",
     "BulkChange",
     "Command",
+    "Environment",
     "Event",
     "Limit",
     "LimitKey",

@@ -1,4 +1,4 @@
-"""Administrative records: bulk changes, tokens for the HTTP API, and applied migrations."""
+"""Administrative records: bulk changes, tokens for the HTTP API, applied migrations, and the environment."""
 
 from __future__ import annotations
 
@@ -100,3 +100,17 @@ class AppliedMigration(models.Model):
 
     def __str__(self) -> str:
         return f"{self.app}.{self.name}"
+
+
+class Environment(models.Model):
+    """The environment that this database belongs to. The table has at most one row, which `dhara_adopt` writes."""
+
+    id = models.IntegerField(primary_key=True)
+    name = models.CharField()
+
+    class Meta:
+        db_table = "dhara_environment"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.name

@@ -522,6 +522,10 @@ MIGRATIONS_MISSING = _worker_event(
     "Waiting for dhara migrations to be applied: %(migrations)s. Run `manage.py migrate`.",
     "worker",
 )
+ENVIRONMENT_DIFFERS = _worker_event("environment.differs", ERROR, "%(worker)s is doing no work, because %(reason)s.")
+ENVIRONMENT_MATCHES = _worker_event(
+    "environment.matches", WARNING, "%(worker)s can work now: the database '%(database)s' belongs to its environment."
+)
 STATEMENT_BUSY = _worker_event("statement.busy", INFO, "Worker %(worker)s will try again: %(reason)s")
 STATEMENT_FAILED = _worker_event("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
 SERVICE_WAITS = _worker_event("service.waits", WARNING, "%(service)s will try again: %(reason)s")

@@ -55,6 +55,7 @@ class ClaimCoordinator:
 
     Args:
         wanted: the queues that the worker serves.
+        may_start: asked after each claim that has found tasks. Unless it returns True, they are handed back.
     """
 
     def __init__(
@@ -67,8 +68,9 @@ class ClaimCoordinator:
         commands: Commands,
         *,
         max_tasks: int | None = None,
+        may_start: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.wanted, self._options = wanted, options
+        self.wanted, self._options, self._may_start = wanted, options, may_start
         self._runs, self._listening, self._commands = runs, listening, commands
         self.scope, self.limit_claimer = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
         self._safe_claimer = SafeClaimer(worker, wanted, options)
@@ -257,7 +259,11 @@ class ClaimCoordinator:
         self._standby.record_claim(len(claims), max([claim.waited for claim in claims], default=0.0))
         if self.tasks_left is not None:
             self.tasks_left -= len(claims)
-        self._runs.take(claims, sent_at + self._options.lease_seconds)
+        may_start = False
+        try:
+            may_start = not claims or self._may_start()
+        finally:
+            self._runs.take(claims, sent_at + self._options.lease_seconds, may_start=may_start)
 
     # ---------------------------------------------------------------------------------------------------- pending tasks
 

@@ -23,6 +23,7 @@ from django.dispatch import Signal
 from django_dhara import signals, stats
 from django_dhara.conf import Options
 from django_dhara.database import spare_connections
+from django_dhara.database.environment import RECHECK_SECONDS, EnvironmentGuard
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.health.heartbeat_file import HeartbeatFile
@@ -66,6 +67,8 @@ class Needs(IntEnum):
     DATABASE = 1
     #: The last renewal has not timed out. If it has, only outcomes and renewals are written.
     FRESH_LEASES = 2
+    #: The database belongs to the worker's environment.
+    OWN_DATABASE = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,8 +134,19 @@ class Worker:
         self._recorder = stats.Recorder(self.id)
         self._runs = ClaimedRuns(self.id, backend, options, self._reports, waker=self._waker, fail=self.fail)
         self._commands = Commands(self._runs, self.stop, self._waker.wake)
+        self._guard = EnvironmentGuard(
+            options.database, self.registration.name, self._session.execute, self._on_environment
+        )
+        may_start = partial(self._guard.allows_work, RECHECK_SECONDS)
         self._claims = ClaimCoordinator(
-            self.id, wanted, options, self._runs, self._listening, self._commands, max_tasks=max_tasks
+            self.id,
+            wanted,
+            options,
+            self._runs,
+            self._listening,
+            self._commands,
+            max_tasks=max_tasks,
+            may_start=may_start,
         )
         self._releaser = Releaser(self.id, options, self._claims, self._recorder, self.run_on_signal_thread)
         self._settler = Settler(
@@ -142,7 +156,9 @@ class Worker:
             self.id, self._runs, options, on_lost=self._settler.on_lost, register=self.registration.register
         )
         self._summary = Summary(type(backend), self.registration.name, self._recorder, self._settler.count, self._runs)
-        self._connector = Connector(self._session, self.registration, options, self._on_reconnected)
+        self._connector = Connector(
+            self._session, self.registration, options, self._on_reconnected, self._guard.allows_work
+        )
         self._prober = Prober(
             self.registration.name,
             options,
@@ -157,11 +173,11 @@ class Worker:
 
     @cached_property
     def _duties(self) -> list[Duty]:
-        """Everything that the loop does, sorted by its needs and then by urgency. Duties finish in this order too."""
+        """Everything that the loop does, sorted by urgency. Duties finish in this order too."""
         session, execute = self._session, self._session.execute
         runs, claims, settler, releaser = self._runs, self._claims, self._settler, self._releaser
         reports, logs, commands, drain = self._reports, self._reports.logs, self._commands, self._drain
-        local, urgent, other = (partial(Duty, needs) for needs in Needs)
+        local, urgent, other, guarded = (partial(Duty, needs) for needs in Needs)
         collect_settled = partial(self._call_and_log_errors, settler.process_finished_job)
         requeue = partial(settler.requeue_unconfirmed_claims, execute)
         return [
@@ -175,12 +191,13 @@ class Worker:
             local(self._connector.ensure_connected, lambda: NEVER if session.is_open else self._connector.due_at),
             urgent(self._settle, self._settle_at, finish=self._settle_remaining),
             urgent(self._renew, lambda: self._leases.due_at),
+            other(self._guard.recheck, lambda: self._guard.due_at),
             other(self._write_resources),
             other(partial(self._prober.review, execute)),
             other(partial(reports.write_if_due, execute), lambda: reports.due_at),
             other(partial(commands.write_responses, execute), lambda: NOW if commands.has_responses else NEVER),
             other(partial(claims.requeue_if_due, requeue), lambda: claims.requeue_at),
-            other(partial(releaser.tick, execute), lambda: releaser.due_at, finish=releaser.follow_up),
+            guarded(partial(releaser.tick, execute), lambda: releaser.due_at, finish=releaser.follow_up),
             other(partial(claims.claim, session), lambda: claims.due_at),
             other(partial(self._summary.write, execute), lambda: self._summary.due_at, finish=self._recorder.flush),
             other(partial(drain.write, execute), finish=self.registration.mark_stopped),
@@ -217,7 +234,7 @@ class Worker:
             while not self._is_done():
                 self._iterate()
                 if not self._is_done():  # a finished burst worker exits without sleeping first
-                    can_claim = self._available() is Needs.FRESH_LEASES  # only a claim reads the notifications
+                    can_claim = self._available() >= Needs.FRESH_LEASES  # only a claim reads the notifications
                     self._waker.sleep_until(self._next_due_at, self._listening.socket if can_claim else None)
         except BaseException:
             self.exit_code = 1
@@ -228,13 +245,13 @@ class Worker:
     def _iterate(self) -> None:
         try:
             for duty in self._duties:
-                if duty.needs is Needs.FRESH_LEASES and monotonic() >= self._leases.due_at:
+                if duty.needs >= Needs.FRESH_LEASES and monotonic() >= self._leases.due_at:
                     self._call_and_log_errors(self._renew)  # before each of these duties, since any of them can be slow
                 if duty.needs is Needs.NOTHING:
                     duty.tick()
                 elif duty.needs <= self._available():
                     self._call_and_log_errors(duty.tick)
-                else:
+                elif self._available() < Needs.FRESH_LEASES:
                     break
         except Disconnected as error:
             self._on_disconnected(error)
@@ -248,7 +265,9 @@ class Worker:
     def _available(self) -> Needs:
         if not self._session.is_open:
             return Needs.NOTHING
-        return Needs.DATABASE if self._leases.is_late else Needs.FRESH_LEASES
+        if self._leases.is_late:
+            return Needs.DATABASE
+        return Needs.FRESH_LEASES if self._guard.mismatch else Needs.OWN_DATABASE
 
     def _call_and_log_errors(self, tick: Callable[[], object]) -> None:
         try:
@@ -330,7 +349,8 @@ class Worker:
             nonlocal retry_at
             if due_at() <= monotonic():
                 retry_at = monotonic() + BUSY_SECONDS  # in case it fails
-                service.tick(self._session.execute)
+                if self._guard.allows_work(self.options.renew_seconds):
+                    service.tick(self._session.execute)
                 retry_at = 0.0
 
         def finish(execute: Execute) -> None:
@@ -338,7 +358,7 @@ class Worker:
                 with suppress(_OutOfTime):
                     service.finish(partial(self._execute_in_time, execute))
 
-        return Duty(Needs.FRESH_LEASES, tick, due_at, finish)
+        return Duty(Needs.OWN_DATABASE, tick, due_at, finish)
 
     def _execute_in_time(self, execute: Execute, *args: Any, **kwargs: Any) -> Any:
         if not self.exit_deadline.seconds_left():
@@ -358,11 +378,18 @@ class Worker:
     def _on_reconnected(self) -> None:
         """Resume work after an outage. Expired leases are renewed too, unless a reaper has rescued their tasks."""
         self._leases.renew_all(self._session.execute)
+        self._guard.allows_work()
         self._runs.resume()
         self._claims.reset()
         self._prober.reconnected()
 
-    def _on_health(self, problem: str) -> None:
+    def _on_environment(self) -> None:
+        self._on_health()
+        if self._burst and self._guard.mismatch:
+            self.fail("the database does not belong to its environment, and a --burst worker does not wait")
+
+    def _on_health(self) -> None:
+        problem = self._guard.mismatch or self._prober.problem
         self._claims.set_health(is_healthy=not problem)
         self.heartbeat_file.report(problem)
 
@@ -438,7 +465,8 @@ class Worker:
         try:
             self._leases.reclaim(self._session.execute)
             for duty in self._duties:
-                duty.finish(self._session.execute)
+                if duty.needs < Needs.OWN_DATABASE or self._guard.allows_work(self.options.renew_seconds):
+                    duty.finish(self._session.execute)
         except (Busy, Disconnected):
             if not (may_retry and self._runs.endings):
                 raise
@@ -452,8 +480,8 @@ class Worker:
 
     @property
     def is_healthy(self) -> bool:
-        """False while the worker claims nothing because its functions cannot use the database."""
-        return self._prober.is_healthy
+        """False while the worker claims nothing because the database is unusable, or belongs to another environment."""
+        return self._prober.is_healthy and not self._guard.mismatch
 
     @property
     def has_had_tasks(self) -> bool:

@@ -130,13 +130,16 @@ class ClaimedRuns:
         """Return how many tasks to claim now, and of which kinds."""
         return self.dispatcher.demand(0 if len(self.endings) >= MAX_ENDINGS else at_most, self._unknown.paths())
 
-    def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
-        """new -> active. Start each claimed task as soon as an executor has a free slot."""
+    def take(self, claims: Iterable[Claim], lease_ends: float, *, may_start: bool = True) -> None:
+        """new -> active. Start each claimed task as soon as an executor has a free slot, or else hand it back."""
         on_begin, now = self._lease_backup.add, monotonic()
         runs = [Run(claim, *self._run_arguments, lease_ends, on_begin, now) for claim in claims]
         self._phases |= dict.fromkeys(runs, Phase.ACTIVE)
         self.total += len(runs)
         self.dispatcher.add(runs)
+        if not may_start:
+            self._hand_back(runs)
+            return
         if self.dispatcher.can_block_interpreter:
             self._lease_backup.start()
         self.dispatcher.start(runs)

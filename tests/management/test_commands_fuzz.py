@@ -33,7 +33,7 @@ from tests.support.servers import crew, database  # noqa: F401
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
 #: Extra flags that make a command exit by itself.
-WITH = {"dhara_reaper": ["--once"]}
+WITH = {"dhara_adopt": ["--unnamed"], "dhara_reaper": ["--once"]}
 #: Valid values for positional arguments that are required, or that later arguments depend on.
 RIGHT = {"app_label": "dhara", "verb": "list", "source": "procrastinate"}
 #: The commands that are tested with every version of Django and Python.

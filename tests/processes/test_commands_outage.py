@@ -15,6 +15,7 @@ COMMANDS = sorted(name for name, app in get_commands().items() if app == "django
 WITH = {
     "dhara_import": ["django-tasks-db"],
     "dhara_migrate": ["--check"],
+    "dhara_adopt": ["--unnamed"],
     "dhara_pause": ["mail"],
     "dhara_reaper": ["--once"],
     "dhara_resume": ["mail"],

@@ -258,7 +258,8 @@ def test_a_pooler_is_refused_and_a_direct_dsn_works(garden, pooler, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.run("dhara_migrate", "--check", code=1)  # --check is safe through a pooler
     [line] = garden.run(code=1).splitlines()
-    assert line.startswith("CommandError: The connection to DATABASES['default'] goes through a pooler (")
+    assert line.startswith("CommandError: The connection to DATABASES['default'] goes through a pooler or")
+    assert "PRIVATE_SESSIONS" in line
     assert "--dsn" in line
     assert database.rows(LOCKS) == []
     garden.run("--dsn", pooler.direct)

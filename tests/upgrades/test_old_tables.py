@@ -151,6 +151,7 @@ def test_an_atomic_request_that_asks_to_migrate_is_rolled_back(old, admin_client
 
 #: The arguments that make a command query the database and then exit.
 ARGUMENTS = {
+    "dhara_adopt": ["--unnamed"],
     "dhara_pause": ["default"],
     "dhara_reaper": ["--once"],
     "dhara_resume": ["default"],

@@ -5,11 +5,11 @@ from functools import partial
 from time import monotonic, sleep
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from django_dhara.alerts.services import Alerter
 from django_dhara.backend import DharaBackend
-from django_dhara.database import sql
+from django_dhara.database import environment, sql
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.services import Service, run_services
@@ -43,6 +43,8 @@ class Command(flags.Command):
 
     def _rescue_once(self, backend: DharaBackend) -> None:
         reaper, execute, self._rescued = self._make_reaper(backend), sql.on(backend.settings.database), 0
+        if mismatch := environment.find_mismatch(execute, backend.settings.database):
+            raise CommandError(f"{mismatch}.")
         reaper.tick(execute)
         while reaper.is_waiting:
             sleep(max(reaper.due_at - monotonic(), 0.0))

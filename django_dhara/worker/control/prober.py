@@ -48,7 +48,7 @@ class Prober:
 
     Args:
         worker: the worker's name.
-        on_change: called with the worker's problem when one begins, and with "" when it has ended.
+        on_change: called when `problem` has changed.
         fail: called with a reason if only a restart can help.
     """
 
@@ -59,7 +59,7 @@ class Prober:
         runs: ClaimedRuns,
         *,
         wake: Callable[[], None],
-        on_change: Callable[[str], None],
+        on_change: Callable[[], None],
         fail: Callable[[str], None],
     ) -> None:
         self._worker, self._options, self._runs, self._on_change, self._fail = worker, options, runs, on_change, fail
@@ -73,6 +73,8 @@ class Prober:
         self._rejected_since = NEVER
         #: When the worker became unhealthy, by the monotonic clock.
         self.unhealthy_since = NEVER
+        #: Why the worker is unhealthy, or "".
+        self.problem = ""
 
     @property
     def is_healthy(self) -> bool:
@@ -123,11 +125,13 @@ class Prober:
             log_lines.WORKER_UNHEALTHY.log(worker=self._worker, database=alias, reason=refusal.reason)
             self.unhealthy_since = monotonic()
             self._postpone_review()
-            self._on_change(f"cannot use the database '{alias}'")
+            self.problem = f"cannot use the database '{alias}'"
+            self._on_change()
         elif not refusals and not self.is_healthy:
             log_lines.WORKER_RESUMES.log(worker=self._worker)
             self.unhealthy_since = self._review_at = NEVER
-            self._on_change("")
+            self.problem = ""
+            self._on_change()
 
     def review(self, execute: Execute) -> None:
         """End a wait that might never end by itself. This is not called during an outage."""

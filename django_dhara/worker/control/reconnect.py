@@ -9,6 +9,7 @@ import psycopg
 
 from django_dhara.conf import Options
 from django_dhara.database import citus, failover, schema
+from django_dhara.database.ownership import CONTRADICTION, Ownership
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.durations import jitter
 from django_dhara.telemetry import log_lines
@@ -29,12 +30,19 @@ class Connector:
         session: the control loop's session.
         worker: the `Registration` that inserts the worker's row each time a connection is made.
         on_connected: called each time a connection is made. It must renew the leases before it does anything else.
+        may_work: returns whether the database belongs to this environment. Until it does, a new worker writes nothing.
     """
 
     def __init__(
-        self, session: Session, worker: registration.Registration, options: Options, on_connected: Callable[[], None]
+        self,
+        session: Session,
+        worker: registration.Registration,
+        options: Options,
+        on_connected: Callable[[], None],
+        may_work: Callable[[], bool] = lambda: True,
     ) -> None:
         self._session, self._registration, self._options, self._on_connected = session, worker, options, on_connected
+        self._may_work = may_work
         #: When to try again, and when the worker was last connected, both by the monotonic clock.
         self.due_at, self.seen_at = 0.0, monotonic()
         self._pause = CONNECT_SECONDS
@@ -47,7 +55,7 @@ class Connector:
 
         Raises:
             Disconnected: connecting failed, or the row or the leases could not be written.
-            UnsupportedDatabase: Citus manages some of the queue's tables.
+            UnsupportedDatabase: Citus manages some of the queue's tables, or PRIVATE_SESSIONS is wrong.
         """
         if self._session.is_open:
             self.seen_at = monotonic()
@@ -66,11 +74,15 @@ class Connector:
 
     def _restore(self) -> bool:
         if not self.is_registered:
+            self._refuse_false_declaration()
             self._refuse_citus_tables()
             if not self._is_migrated():
                 return False
+            if not self._may_work():
+                self._session.close()
+                return False
             self._registration.warn_about_unknown_queues(self._session.execute)
-            if not self._session.is_pooled:
+            if self._session.is_private:
                 self._registration.warn_about_async_connections(self._session.execute)
         self._registration.register(self._session.execute)
         self._follow_primary()
@@ -84,6 +96,12 @@ class Connector:
         primary = self._session.identify_server()
         if failover.follow(self._options.database, primary):
             log_lines.DATABASE_MOVED.log(worker=self._registration.name, host=primary.host, port=primary.address[1])
+
+    def _refuse_false_declaration(self) -> None:
+        """Child processes do not probe, so they would change the sessions of other clients."""
+        if self._session.ownership is Ownership.CONTRADICTED:
+            self._session.close()
+            raise UnsupportedDatabase(CONTRADICTION.format(alias=self._session.alias))
 
     def _refuse_citus_tables(self) -> None:
         if tables := citus.managed_tables(self._session.execute):

@@ -1,0 +1,165 @@
+"""A copy of production does not do production's work."""
+
+import json
+from contextlib import closing
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.utils import timezone
+
+from django_dhara import chain, schedules
+from django_dhara.doctor import examine
+from django_dhara.health.checks import get_valid_backends
+from django_dhara.models import AlertMessage, Environment, Schedule, Task, Worker
+from tests.app.limited import mail
+from tests.app.tasks import acount, count
+from tests.support.polling import for_as_long_as, until
+from tests.support.webhook import Webhook
+
+WAITS, WORKS = "is doing no work", "can work now"
+COPY, KEEP = ("--tasks=cancel", "--schedules=pause"), ("--tasks=keep", "--schedules=keep")
+RESTORE = "INSERT INTO dhara_environment VALUES (1, 'production') ON CONFLICT (id) DO UPDATE SET name = excluded.name"
+
+
+@pytest.fixture
+def adopt(settings, database):
+    def adopt(name, *flags):
+        settings.DHARA, output = {"ENVIRONMENT": name}, StringIO()
+        call_command("dhara_adopt", *flags, stdout=output)
+        return output.getvalue()
+
+    return adopt
+
+
+@pytest.fixture
+def webhook():
+    with closing(Webhook()) as webhook:
+        options = {"ALERT_WEBHOOK_URL": webhook.url, "ALERT_CHECK_SECONDS": 0.1, "TASK_MODULES": ["tests.app.copied"]}
+        webhook.env = {"DHARA_TEST_SETTINGS": json.dumps(options)}
+        yield webhook
+
+
+def add_productions_work(database):
+    database.add("", function="tests.app.copied.charge")
+    database.add("count", "running", state="RUNNING", lease=1, worker_id="0" * 32, lease_until=timezone.now())
+    mail.enqueue("limited"), acount.enqueue("async")
+    chain(count.bind("first"), count.bind("second"))
+    count.using(expires=timedelta(milliseconds=1)).enqueue("expired")
+    schedules.set("often", timedelta(seconds=1), count.bind("scheduled"))
+    AlertMessage.objects.create(channel="webhook", content={"began": [], "ended": []})
+
+
+def test_a_copy_does_nothing_until_it_is_adopted(crew, database, adopt, webhook, tmp_path):
+    adopt("production")
+    add_productions_work(database)
+    before, file = set(Task.objects.values_list("id", "state", "lease")), tmp_path / "heartbeat"
+    worker = crew.run("dhara_worker", f"--heartbeat-file={file}", DHARA_ENVIRONMENT="staging", **webhook.env)
+    worker.says(WAITS, "'production'", "'staging'", "dhara_adopt", seconds=30)
+    until(lambda: "unhealthy" in file.read_text())
+    assert set(Task.objects.values_list("id", "state", "lease")) == before
+    assert not Worker.objects.exists()
+
+    command = crew.run("dhara_adopt", *COPY, DHARA_ENVIRONMENT="staging", **webhook.env)
+    assert command.ends(30) == 0
+    assert "Canceled 7 tasks and paused 1 schedule." in command.log
+    own = database.add("count", "own")
+    until(lambda: database.states(own) == ["COMPLETED"])
+    assert worker.stop() == 0
+    assert (database.effects(), webhook.requests) == (1, [])
+    assert not AlertMessage.objects.exists()
+
+
+@pytest.mark.parametrize(("stored", "setting"), [("production", "staging"), ("production", ""), ("", "staging")])
+def test_commands_and_probes_report_another_name(crew, database, settings, webhook, stored, setting):
+    if stored:
+        database.rows(RESTORE)
+    task, env = database.add("count", "mail"), {"DHARA_ENVIRONMENT": setting, "DHARA_HEARTBEAT_URL": webhook.url}
+    for words in ("dhara_worker", "--burst"), ("dhara_reaper", "--once"), ("dhara_health", "--worker"):
+        command = crew.run(*words, **env)
+        assert (command.ends(30), "dhara_adopt" in command.log) == (1, True), command.log
+    assert (database.task(task)["lease"], webhook.requests) == (0, [])
+    assert crew.run("dhara_health", **env).ends(30) == 0  # a load balancer must not drop the site
+    settings.DHARA = {"ENVIRONMENT": setting}
+    assert "dhara.D127" in {finding.id for finding in examine(get_valid_backends())}
+
+
+def test_a_restore_under_running_processes_stops_their_work(crew, database, adopt, webhook):
+    adopt("staging")
+    worker = crew.start(DHARA_ENVIRONMENT="staging", **webhook.env)
+    database.rows(RESTORE)
+    worker.says(WAITS)
+    reaper = crew.run("dhara_reaper", DHARA_ENVIRONMENT="staging", **webhook.env)
+    reaper.says(WAITS, seconds=30)
+    add_productions_work(database)
+    before = set(Task.objects.values_list("id", "state", "lease"))
+    for_as_long_as(1.5, lambda: set(Task.objects.values_list("id", "state", "lease")) == before)
+    assert (Worker.objects.get().concurrency, webhook.requests) == (0, [])
+    assert AlertMessage.objects.get().lease_until is None
+    adopt("staging", *COPY)
+    own = database.add("count", "own")
+    until(lambda: database.states(own) == ["COMPLETED"])
+    assert (database.effects(), Worker.objects.get().stopped_at) == (1, None)
+
+
+def test_a_task_that_arrives_together_with_another_name_is_handed_back(crew, database, adopt):
+    adopt("staging")
+    # The name changes during the claim itself, so no earlier check can have seen it.
+    database.rows(f"CREATE FUNCTION restore() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {RESTORE}; RETURN NEW; END$$")
+    try:
+        database.rows("CREATE TRIGGER restore AFTER UPDATE ON dhara_task FOR EACH ROW EXECUTE FUNCTION restore()")
+        task = database.add("count", "mail", max_attempts=1)
+        assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT="staging").ends(30) == 1
+    finally:
+        database.rows("DROP FUNCTION restore CASCADE")
+    row = database.task(task)
+    assert (row["state"], row["failures"], row["interrupted"], database.effects()) == ("PENDING", 0, 0, 0)
+
+
+def test_naming_a_running_site_lets_its_functions_finish(crew, database, adopt, tmp_path):
+    old, go = crew.start(), tmp_path / "go"
+    running = database.add("", "page", str(go), function="tests.app.limited.render")
+    until(lambda: database.effects("page"))
+    adopt("production", *KEEP)
+    old.says(WAITS, "is not set")
+    later = database.add("count", "later")
+    go.touch()
+    until(lambda: database.states(running) == ["COMPLETED"])
+    assert (old.stop(), database.task(later)["lease"]) == (0, 0)
+    assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT=" Production").ends(30) == 0
+    assert database.effects("later") == 1
+
+
+def test_the_original_cannot_be_taken_from_its_workers(crew, database, adopt):
+    adopt("production")
+    worker = crew.start(DHARA_ENVIRONMENT="production", DHARA_LEASE_SECONDS=6)
+    task = database.add("count", "later", run_at=timezone.now() + timedelta(hours=1))
+    with pytest.raises(CommandError, match="is serving the database 'default' right now"):
+        adopt("laptop", *COPY)
+    assert (Environment.objects.get().name, database.states(task)) == ("production", ["PENDING"])
+    worker.kill()  # its row now looks like that in a new copy
+    Worker.objects.update(heartbeat_at=timezone.now() + timedelta(hours=1), lease_seconds=1)
+    assert "really there" in adopt("", "--unnamed", *COPY)
+    assert (Environment.objects.get().name, database.states(task)) == ("", ["CANCELED"])
+    assert Worker.objects.get().stopped_at
+
+
+def test_the_command_changes_nothing_without_a_clear_choice(database, adopt):
+    adopt("production")
+    add_productions_work(database)
+    for name, flags, message in (
+        ("staging", (), "add --tasks cancel"),
+        ("staging", COPY[:1], "add --tasks cancel"),
+        ("production", COPY, "already owns"),
+        ("", COPY, "Name this environment"),
+        ("staging", ("--unnamed", *COPY), "cannot be used"),
+        ("staging", ("--database=other", *COPY), "Use one of: default"),
+    ):
+        with pytest.raises(CommandError, match=message):
+            adopt(name, *flags)
+    with pytest.raises(CommandError, match="must be cancel or keep, not True"):
+        call_command("dhara_adopt", tasks=True, schedules="pause")
+    assert "already belongs" in adopt("production")
+    assert "Unfinished tasks: 7\n         4  tests.app.tasks.count\n" in adopt("staging", *KEEP)
+    assert ("CANCELED" in database.states(), Schedule.objects.get().paused_at) == (False, None)
