@@ -16,6 +16,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from django_dhara.database.ownership import is_private_sql
+from django_dhara.database.session import probe_sharing
 
 #: The server ignores a cancel request that arrives before its statement, so the request is repeated at this interval.
 REPEAT_SECONDS = 0.1
@@ -101,7 +102,8 @@ def watch_client(alias: str, raw: psycopg.Connection[Any]) -> None:
         return
     autocommit, raw.autocommit = raw.autocommit, True
     try:
-        is_set = raw.execute(_WATCH_CLIENT.format(is_private_sql(alias, raw))).rowcount == 1
+        is_private = is_private_sql(alias, raw, lambda: probe_sharing(alias, raw))
+        is_set = raw.execute(_WATCH_CLIENT.format(is_private)).rowcount == 1
     except (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError):  # such as a server on Windows
         is_set = False
     raw.autocommit, vars(raw)["dhara_is_watched"] = autocommit, is_set

@@ -16,14 +16,18 @@ from django_dhara.telemetry import log_lines
 #: How often a process that has found another name looks again.
 RECHECK_SECONDS = 1.0
 
-#: NULL if the table does not exist yet.
-_CAN_READ = "/* dhara:has_environment */ SELECT has_table_privilege(to_regclass('dhara_environment'), 'SELECT')"
+#: NULL if the table does not exist yet. A role needs no privilege for it until a name has been stored. From then on,
+#: a missing privilege is an error.
+_SHOULD_READ = """/* dhara:has_environment */
+SELECT has_table_privilege(relation, 'SELECT') OR pg_relation_size(relation) > 0
+FROM to_regclass('dhara_environment') AS relation
+"""
 _READ = "/* dhara:environment */ SELECT name FROM dhara_environment WHERE id = 1"
 
 
 def read_name(execute: Execute) -> str | None:
-    """Return the stored name, "" if there is none, or None if the table is missing or this role may not read it."""
-    return _read_row(execute) if execute(_CAN_READ, {})[0][0] else None
+    """Return the stored name, "" if there is none, or None if the table is missing or is unused and unreadable."""
+    return _read_row(execute) if execute(_SHOULD_READ, {})[0][0] else None
 
 
 def _read_row(execute: Execute) -> str:

@@ -56,15 +56,13 @@ def find_ownership(
     return _ownership_behind_proxy(alias, raw, probe)
 
 
-def is_private_sql(alias: str, raw: psycopg.Connection[Any]) -> str:
+def is_private_sql(alias: str, raw: psycopg.Connection[Any], probe: Callable[[], bool]) -> str:
     """Return the same answer as an SQL condition, which saves a round trip."""
-    is_declared = _ownership_behind_proxy(alias, raw).is_private
+    is_declared = _ownership_behind_proxy(alias, raw, probe).is_private
     return "true" if is_declared else f"pg_catalog.pg_backend_pid() = {raw.info.backend_pid}"
 
 
-def _ownership_behind_proxy(
-    alias: str, raw: psycopg.Connection[Any], probe: Callable[[], bool] | None = None
-) -> Ownership:
+def _ownership_behind_proxy(alias: str, raw: psycopg.Connection[Any], probe: Callable[[], bool] | None) -> Ownership:
     if alias not in project.read_with_fallbacks().private_sessions:
         return Ownership.UNKNOWN
     address = alias, raw.info.host, raw.info.port

@@ -264,7 +264,8 @@ def probe_sharing(alias: str, raw: psycopg.Connection[Any], dsn: str = "") -> bo
     except (Disconnected, psycopg.OperationalError):
         if raw.pgconn.transaction_status != psycopg.pq.TransactionStatus.IDLE:
             raise  # the caller's own connection has failed
-        return False  # a pooler in session mode may have no second session to spare
+    # The pooler has no second session to spare. If it is that busy and shares sessions, ours will change.
+    return proves_sharing(partial(read_server_pid, raw), lambda: 0)
 
 
 def _open_connection(session: Session) -> _Connection:

@@ -27,6 +27,7 @@ from psycopg.pq import ExecStatus
 from django_dhara.compat import signature
 from django_dhara.database import abort, commits, prepared
 from django_dhara.database.ownership import find_ownership
+from django_dhara.database.session import probe_sharing
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
@@ -189,7 +190,7 @@ def _take_or_connect(connection: Any, connect: Callable[[dict[str, Any]], Any], 
 def _is_private(alias: str, raw: psycopg.Connection[Any]) -> bool:
     raw.autocommit = True  # Django sets this again
     try:
-        return find_ownership(alias, raw).is_private
+        return find_ownership(alias, raw, probe=lambda: probe_sharing(alias, raw)).is_private
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # another server that speaks PostgreSQL's protocol
         return False
     except BaseException:

@@ -30,6 +30,8 @@ class Contents(NamedTuple):
     tasks: list[tuple[str, int]]
     #: The same for the schedules that are not paused.
     schedules: list[tuple[str, int]]
+    #: The number of workers with a recent heartbeat.
+    workers: int
 
 
 def read_contents(database: str) -> Contents:
@@ -37,7 +39,7 @@ def read_contents(database: str) -> Contents:
         list(rows.values_list("function").annotate(count=Count("*")).order_by("-count", "function"))
         for rows in (_unfinished_tasks(database), _active_schedules(database))
     )
-    return Contents(environment.read_name(sql.on(database)), tasks, schedules)
+    return Contents(environment.read_name(sql.on(database)), tasks, schedules, _recent_workers(database).count())
 
 
 def find_live_worker(database: str, on_wait: Callable[[], None]) -> str | None:
@@ -45,8 +47,7 @@ def find_live_worker(database: str, on_wait: Callable[[], None]) -> str | None:
 
     A new copy has recent heartbeats too, so this waits until one of them changes or all of them are overdue.
     """
-    workers = _serving_workers(database).filter(heartbeat_at__gt=Now() - _MAX_SILENCE)
-    heartbeats = workers.values_list("name", "heartbeat_at", "lease_seconds")
+    heartbeats = _recent_workers(database).values_list("name", "heartbeat_at", "lease_seconds")
     if not (before := set(heartbeats)):
         return None
     on_wait()
@@ -76,7 +77,7 @@ def adopt(database: str, name: str, *, is_copy: bool, cancel_tasks: bool, pause_
 
 
 def _forget_original(database: str) -> None:
-    """Keep the copy from sending the original's alerts, from missing its workers, and from resuming its changes."""
+    """Drop the original's undelivered alerts, and mark its workers and bulk changes as stopped."""
     AlertMessage.objects.using(database).all().delete()
     AlertState.objects.using(database).all().delete()
     _serving_workers(database).update(stopped_at=Now())
@@ -102,6 +103,10 @@ def _unfinished_tasks(database: str) -> QuerySet[Task]:
 
 def _active_schedules(database: str) -> QuerySet[Schedule]:
     return Schedule.objects.using(database).filter(paused_at=None)
+
+
+def _recent_workers(database: str) -> QuerySet[Worker]:
+    return _serving_workers(database).filter(heartbeat_at__gt=Now() - _MAX_SILENCE)
 
 
 def _serving_workers(database: str) -> QuerySet[Worker]:

@@ -22,6 +22,7 @@ from tests.chaos.mixed.capabilities import (
     cutoffs,
     defaults,
     durable,
+    environments,
     events,
     expiry,
     fallbacks,
@@ -771,6 +772,11 @@ def an_enqueue_commits_outside_the_transaction_of_its_shard(s, wrong):
 def locked_out(s, function):
     s.add("a", function).start("a").event("end", id="a", lease=1, is_outage=True)
     return s.event("probe refused", id="a", lease=1)
+
+
+@breaks(environments.a_task_of_another_environment_does_not_start)
+def a_foreign_task_starts(s, wrong):
+    s.add("a").event("foreign claim", id="a", lease=int(wrong)).run("a")
 
 
 @breaks(unhealthy.a_refused_worker_costs_no_attempt)

@@ -5,11 +5,13 @@ from contextlib import closing
 from datetime import timedelta
 from io import StringIO
 
+import psycopg
 import pytest
 from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_dhara import chain, schedules
+from django_dhara.database.environment import find_mismatch
 from django_dhara.doctor import examine
 from django_dhara.health.checks import get_valid_backends
 from django_dhara.models import AlertMessage, Environment, Schedule, Task, Worker
@@ -51,6 +53,7 @@ def add_productions_work(database):
     AlertMessage.objects.create(channel="webhook", content={"began": [], "ended": []})
 
 
+@pytest.mark.promise
 def test_a_copy_does_nothing_until_it_is_adopted(crew, database, adopt, webhook, tmp_path):
     adopt("production")
     add_productions_work(database)
@@ -64,6 +67,7 @@ def test_a_copy_does_nothing_until_it_is_adopted(crew, database, adopt, webhook,
     command = crew.run("dhara_adopt", *COPY, DHARA_ENVIRONMENT="staging", **webhook.env)
     assert command.ends(30) == 0
     assert "Canceled 7 tasks and paused 1 schedule." in command.log
+    assert "differ from the original's: ALERT_WEBHOOK_URL" in command.log
     own = database.add("count", "own")
     until(lambda: database.states(own) == ["COMPLETED"])
     assert worker.stop() == 0
@@ -119,6 +123,8 @@ def test_a_task_that_arrives_together_with_another_name_is_handed_back(crew, dat
 
 def test_naming_a_running_site_lets_its_functions_finish(crew, database, adopt, tmp_path):
     old, go = crew.start(), tmp_path / "go"
+    with pytest.raises(CommandError, match="Nothing was changed"):
+        adopt("staging")
     running = database.add("", "page", str(go), function="tests.app.limited.render")
     until(lambda: database.effects("page"))
     adopt("production", *KEEP)
@@ -129,6 +135,17 @@ def test_naming_a_running_site_lets_its_functions_finish(crew, database, adopt, 
     assert (old.stop(), database.task(later)["lease"]) == (0, 0)
     assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT=" Production").ends(30) == 0
     assert database.effects("later") == 1
+
+
+def test_a_role_needs_the_new_table_only_once_there_is_a_name(database):
+    def execute(statement, parameters):
+        return database.rows(statement)
+
+    database.rows("TRUNCATE dhara_environment; SET ROLE pg_monitor")
+    assert find_mismatch(execute, "default") == ""
+    Environment.objects.create(id=1, name="production")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege, match="dhara_environment"):
+        find_mismatch(execute, "default")
 
 
 def test_the_original_cannot_be_taken_from_its_workers(crew, database, adopt):

@@ -117,6 +117,18 @@ def test_a_full_session_pool_does_not_contradict_the_setting(pooler, settings):
         assert (session.ownership, session.execute("SELECT 1")) == (Ownership.DECLARED, [(1,)])
 
 
+def test_a_database_without_a_queue_is_probed_too(pooler, settings):
+    settings.DHARA = {"PRIVATE_SESSIONS": True}
+    with alias_for(pooler.parameters), closing(connections["hosted"]) as django:
+        django.connect()
+        abort.watch_client("hosted", django.connection)
+        assert not abort.is_watched(django.connection)
+        ownership._is_shared.clear()
+        spare_connections.keep(django)
+        django.connect()
+        assert not hasattr(django, "dhara_session")
+
+
 def test_a_false_declaration_is_refused_and_changes_no_session(crew, pooler):
     before = pooler.sessions()
     for name in "dhara_worker", "dhara_migrate":

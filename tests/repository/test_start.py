@@ -18,7 +18,7 @@ AT_START = {
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores defaults options project routes shards",
-    "database": "blocking direct failover link_sql locking notify prepared session sql views",
+    "database": "blocking direct failover link_sql locking notify ownership prepared session sql views",
     "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
     "flows": "groups inputs links operations tally wait",
     "mail": "checks options",

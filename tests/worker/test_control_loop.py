@@ -54,15 +54,17 @@ def test_a_stopping_worker_sleeps_only_while_the_settle_thread_is_writing(worker
 
 
 @pytest.mark.parametrize(
-    ("is_open", "is_late", "ticks", "due_at"),
+    ("is_open", "is_late", "mismatch", "ticks", "due_at"),
     [
-        (False, False, "NOTHING", 9),
-        (True, True, "NOTHING DATABASE renew", 8),
-        (True, False, "NOTHING DATABASE renew FRESH_LEASES renew FRESH_LEASES", 7),
+        (False, False, "", "NOTHING", 9),
+        (True, True, "", "NOTHING DATABASE renew", 8),
+        (True, False, "a copy", "NOTHING DATABASE renew FRESH_LEASES renew renew FRESH_LEASES", 7),
+        (True, False, "", "NOTHING DATABASE renew FRESH_LEASES renew OWN_DATABASE renew FRESH_LEASES", 6),
     ],
 )
-def test_a_duty_runs_and_wakes_the_loop_only_if_it_has_what_it_needs(worker, is_open, is_late, ticks, due_at):
-    order = [duty.needs for duty in worker._duties]
+def test_a_duty_runs_and_wakes_the_loop_only_if_it_has_what_it_needs(worker, is_open, is_late, mismatch, ticks, due_at):
+    worker._guard.mismatch = mismatch
+    order = [min(duty.needs, loop.Needs.FRESH_LEASES) for duty in worker._duties]  # only these end an iteration
     assert order == sorted(order)
     calls, kinds = [], [*loop.Needs, loop.Needs.FRESH_LEASES]
     worker._duties = [loop.Duty(each, partial(calls.append, each.name), partial(float, 9 - each)) for each in kinds]
@@ -86,6 +88,7 @@ def test_a_full_worker_exits_cleanly_even_if_it_has_handed_back_all_its_tasks(wo
 
 def test_a_service_that_has_failed_is_tried_again_after_a_pause(worker, monkeypatch):
     service = Mock(due_at=1.0, tick=Mock(side_effect=[errors.UndefinedTable, None]))
+    worker._guard = Mock()
     duty = worker._duty_for(service)
     monkeypatch.setattr(loop, "monotonic", lambda: 5.0)
     with pytest.raises(errors.UndefinedTable):

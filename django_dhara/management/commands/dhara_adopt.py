@@ -9,7 +9,7 @@ from django_dhara.doctor.finding import format_count
 from django_dhara.humanize import escape_invisible
 from django_dhara.management import database_errors, flags
 from django_dhara.operate import adopt
-from django_dhara.tasks.backends import database_aliases
+from django_dhara.tasks.backends import database_aliases, dhara_backends
 
 #: How many functions are listed, unless the verbosity is higher than 1.
 MAX_LISTED = 15
@@ -31,7 +31,7 @@ _IN_USE = (
 class Command(flags.Command):
     help = (
         "Store DHARA['ENVIRONMENT'] in the queue's databases, so that only this environment's workers serve them. If a "
-        "database has unfinished tasks, active schedules or another name, show them, and change nothing without "
+        "database has unfinished tasks, schedules, workers or another name, show them, and change nothing without "
         "--tasks and --schedules. Exit code: 0 if the databases belong to this environment, 1 otherwise."
     )
 
@@ -51,7 +51,9 @@ class Command(flags.Command):
         others = {alias: contents for alias, contents in found.items() if contents.name != name}
         if not others and (cancels or pauses):
             raise CommandError(_ALREADY_ADOPTED)
-        needs_choice = any(each.name or each.tasks or each.schedules for each in others.values())
+        if cancels or pauses or any(each.name for each in others.values()):
+            self._mention_recipients()
+        needs_choice = any(each.name or each.tasks or each.schedules or each.workers for each in others.values())
         if needs_choice and not (options["tasks"] and options["schedules"]):
             raise CommandError(_MUST_CHOOSE)
         copies = [alias for alias, contents in others.items() if contents.name or cancels or pauses]
@@ -82,6 +84,7 @@ class Command(flags.Command):
             self.stdout.write(f"The database '{alias}' belongs to {_describe(contents.name)}.")
             self._list("Unfinished tasks", contents.tasks, verbosity)
             self._list("Active schedules", contents.schedules, verbosity)
+            self.stdout.write(f"Workers with a recent heartbeat: {contents.workers:,}")
         return contents
 
     def _list(self, title: str, counts: list[tuple[str, int]], verbosity: int) -> None:
@@ -91,6 +94,19 @@ class Command(flags.Command):
             self.stdout.write(f"{count:>10,}  {escape_invisible(function)}")
         if more := len(counts) - len(listed):
             self.stdout.write(f"{'':10}  and {format_count(more, 'more function')} (use -v 2 to list all)")
+
+    def _mention_recipients(self) -> None:
+        """Heartbeats from a copy would hide that the original's workers are down."""
+        values = {
+            "ALERT_EMAILS": project.read().alert_emails,
+            "ALERT_WEBHOOK_URL": project.read().alert_webhook_url,
+            "HEARTBEAT_URL": any(backend.settings.heartbeat_url for backend in dhara_backends()),
+        }
+        if names := ", ".join(name for name, value in values.items() if value):
+            self.stdout.write(
+                f"Workers will use these settings, so check that they differ from the original's: {names}",
+                self.style.WARNING,
+            )
 
     def _refuse_if_in_use(self, alias: str) -> None:
         def announce() -> None:

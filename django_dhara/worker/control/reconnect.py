@@ -98,7 +98,7 @@ class Connector:
             log_lines.DATABASE_MOVED.log(worker=self._registration.name, host=primary.host, port=primary.address[1])
 
     def _refuse_false_declaration(self) -> None:
-        """Child processes do not probe, so they would change the sessions of other clients."""
+        """The setting must be corrected, because the probes of other processes might not notice the sharing."""
         if self._session.ownership is Ownership.CONTRADICTED:
             self._session.close()
             raise UnsupportedDatabase(CONTRADICTION.format(alias=self._session.alias))

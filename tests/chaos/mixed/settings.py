@@ -38,7 +38,7 @@ TASKS["regions"] = {
 }
 
 DHARA = {"ALERT_LEVEL": "note", "ALERT_CHECK_SECONDS": 2, "ALERT_AFTER_SECONDS": 0, "ALERT_CLEAR_SECONDS": 0}
-DHARA["DEFAULTS"] = Plan.here().defaults
+DHARA |= {"DEFAULTS": Plan.here().defaults, "ENVIRONMENT": "chaos"}
 
 _MAIL = mail_settings(Plan.here().smtp_port)
 _MAIL.setdefault("DHARA_EMAIL", {})["backoff"] = exponential(base=0.2, cap=0.5)

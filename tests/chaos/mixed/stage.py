@@ -10,7 +10,7 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, smtp, verdict
-from tests.chaos.mixed.capabilities import expiry, sessions, shards, standby, tenants
+from tests.chaos.mixed.capabilities import environments, expiry, sessions, shards, standby, tenants
 from tests.chaos.mixed.capabilities.limits import RATE_REACHED
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
@@ -46,7 +46,7 @@ class MixedStage(Stage):
             yield
 
     def _cast(self):
-        for statements in (audit.TRIGGERS, sessions.SCHEMA, expiry.SCHEMA, tenants.SCHEMA):
+        for statements in (audit.TRIGGERS, sessions.SCHEMA, expiry.SCHEMA, tenants.SCHEMA, environments.SCHEMA):
             self.server.ask(statements)
         if self.plan.has_two_shards:
             self.server.copy_database(EAST)

@@ -11,7 +11,7 @@ from tests.chaos.mixed.catalog import hook, rule
 from tests.chaos.mixed.records import event
 
 #: Tables that keep a row for each backend or queue, or for the squashed migration, and how many rows they may have.
-PERMANENT = {"dhara_migration": 1, "dhara_reaper": 1, "dhara_sweep": 1, "dhara_queue": 3}
+PERMANENT = {"dhara_migration": 1, "dhara_reaper": 1, "dhara_sweep": 1, "dhara_environment": 1, "dhara_queue": 3}
 #: Only a worker that checks for problems drops old alerts, and none may be left at the end.
 PERMANENT |= {"dhara_alert_state": 1, "dhara_alert": 1000}
 #: Longer than any record is kept.
