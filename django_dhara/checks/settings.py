@@ -1,10 +1,11 @@
 """System checks. A definite mistake in the settings is an Error; anything that may be intentional is a Warning.
 
-There are five check functions, divided so that no message appears twice:
+There are six check functions, divided so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks the settings that all aliases share.
 - `check_defaults` names the newer defaults that the project has not adopted, in `check --deploy`.
+- `check_test_backends` reports in-memory backends, in `check --deploy`.
 - `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`. The former
   also compares the waiting tasks with the code; see `waiting.py`.
@@ -17,7 +18,6 @@ This module must be importable when the app is not installed (E001) and when the
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from difflib import get_close_matches
@@ -36,6 +36,7 @@ from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
 from django_dhara import conf, hooks
+from django_dhara.checks.variables import check_variables
 from django_dhara.compat import is_callable
 from django_dhara.conf import defaults, project
 from django_dhara.conf.shards import all_shards
@@ -64,6 +65,7 @@ def install() -> None:
         celery_checks.install()
         register(check_declared)
         register(check_defaults, deploy=True)
+        register(check_test_backends, deploy=True)
         import_module("django.tasks.checks" if django.VERSION >= (6, 0) else "django_tasks.checks")
 
 
@@ -217,7 +219,8 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
             id="dhara.W001",
         )
     if backends := _dhara_backends():
-        yield from _check_environment()
+        yield from check_variables()
+        yield from _check_driver()
         yield from _check_time_zone()
         for database, all_options in _queue_databases(backends).items():
             yield from _check_connections(database, all_options)
@@ -256,6 +259,22 @@ def check_defaults(**kwargs: Any) -> list[CheckMessage]:
     return [Info(message, hint=hint, id="dhara.I002")] if missing else []
 
 
+def check_test_backends(**kwargs: Any) -> list[CheckMessage]:
+    """Report the backends that keep their tasks in memory."""
+    from django_dhara.compat import task_backends
+
+    return [
+        Warning(
+            f"TASKS[{backend.alias!r}] uses {type(backend).__name__}, which is only for tests and development. No "
+            "worker sees its tasks, they do not run when they are due, and they are lost when the process ends.",
+            hint="In production, set BACKEND to 'django_dhara.backend.DharaBackend'.",
+            id="dhara.W027",
+        )
+        for backend in task_backends.all()
+        if getattr(backend, "is_for_tests", False)
+    ]
+
+
 def _check_import_path(setting_path: str, path: str) -> Iterator[CheckMessage]:
     try:
         imported_object = import_string(path)
@@ -279,16 +298,15 @@ def _check_backport() -> Iterator[CheckMessage]:
         )
 
 
-def _check_environment() -> Iterator[CheckMessage]:
-    known_names = [f"DHARA_{name.upper()}" for name in conf.OPTIONS]
-    for name in sorted(os.environ):
-        matches = get_close_matches(name, known_names, 1, cutoff=0.9) if name.startswith("DHARA_") else []
-        message, key = f"environment variable {name} is ignored.", name.removeprefix("DHARA_")
-        if key != name and key.lower() in project.KEYS:
-            if conf.get_env(name) and key not in (getattr(settings, "DHARA", None) or ()):  # the settings may read it
-                yield Warning(message, hint=f"Set DHARA[{key!r}] in your settings.", id="dhara.W003")
-        elif matches and matches[0] != name:
-            yield Warning(message, hint=f"Did you mean {matches[0]}?", id="dhara.W003")
+def _check_driver() -> Iterator[CheckMessage]:
+    is_installed = sys.modules["psycopg2"] if "psycopg2" in sys.modules else find_spec("psycopg2")
+    if is_installed:
+        yield Warning(
+            "psycopg2 is installed, but Django uses psycopg 3 for all queries, because Dhara has installed that too.",
+            hint="In raw SQL, change `IN %s` to `= ANY(%s)` with a list, and replace your imports of psycopg2. Then "
+            "uninstall psycopg2, or silence this check if something else needs it.",
+            id="dhara.W028",
+        )
 
 
 def _check_time_zone() -> Iterator[CheckMessage]:
@@ -344,6 +362,8 @@ def check_databases(
         if database in (databases or ()):
             server = _fetch_server_settings(database)
             yield from _check_server(database, server)
+            if server.logged is None:
+                yield from _check_search_path(database)
             if server.isolation in ("repeatable read", "serializable"):
                 setting_name = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
@@ -426,6 +446,27 @@ def _check_server(database: str, server: ServerSettings) -> Iterator[CheckMessag
             f"The server of DATABASES[{database!r}] may lose committed tasks in a crash: {server.not_durable} is off.",
             hint="Turn it on if you cannot afford to lose tasks.",
             id="dhara.W012",
+        )
+
+
+_HIDDEN_SCHEMA = """
+SELECT relnamespace::regnamespace::text, current_setting('search_path') FROM pg_class
+WHERE relname = 'django_migrations' AND to_regclass('django_migrations') IS NULL AND pg_has_role(relowner, 'USAGE')
+ORDER BY oid LIMIT 1
+"""
+
+
+def _check_search_path(database: str) -> Iterator[CheckMessage]:
+    with connections[database].cursor() as cursor:
+        cursor.execute(_HIDDEN_SCHEMA)
+        rows = cursor.fetchall()
+    for schema, path in rows:
+        yield Warning(
+            f"DATABASES[{database!r}] has Django's tables in the schema {schema}, which is not in its search_path "
+            f"({path}). `migrate` creates all tables again, empty.",
+            hint=f"If those tables belong to this site, add {schema} to the end of the search_path, and drop any "
+            "empty copies that `migrate` has made.",
+            id="dhara.W029",
         )
 
 

@@ -5,6 +5,7 @@ The options of each queue backend are in its OPTIONS; see `options.py`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import Field, dataclass, field, fields
@@ -68,17 +69,24 @@ def validate_module_names(names: tuple[str, ...]) -> None:
 
 
 def parse_addresses(raw: Any) -> tuple[str, ...]:
-    """Read email addresses from text with commas, or from a list that may also have pairs, as `ADMINS` does.
+    """Read email addresses from text with commas, or from nested lists that may also have pairs, as `ADMINS` does.
 
     Raises:
         ValueError: an item is not an address.
     """
     items = [part for part in raw.split(",") if part.strip()] if isinstance(raw, str) else raw or ()
     if isinstance(items, (list, tuple)):
-        addresses = [item[-1] if isinstance(item, (list, tuple)) and len(item) == 2 else item for item in items]
+        addresses = [address for item in items for address in _flatten_addresses(item)]
         if all(isinstance(each, str) and each.count("@") == 1 and each.strip().isprintable() for each in addresses):
-            return tuple(address.strip() for address in addresses)
+            return tuple(dict.fromkeys(address.strip() for address in addresses))
     raise ValueError("must be a list of email addresses")
+
+
+def _flatten_addresses(item: Any) -> list[Any]:
+    if not isinstance(item, (list, tuple)):
+        return [item]
+    has_name = len(item) == 2 and not re.search(r"\S@\S", str(item[0]))
+    return [address for part in (item[1:] if has_name else item) for address in _flatten_addresses(part)]
 
 
 def _parse_environment(raw: Any) -> str:

@@ -113,6 +113,8 @@ class MemoryBackend(QueueBackend):
     If QUEUES is not set, any queue name is allowed, whereas Django would allow only "default".
     """
 
+    is_for_tests = True
+
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, {"QUEUES": [], **params})
 

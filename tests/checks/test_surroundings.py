@@ -1,0 +1,92 @@
+"""The checks of what surrounds the settings: the environment, the installed drivers and the database's schemas."""
+
+import re
+
+import pytest
+from django.core.checks import run_checks
+from django.core.management import get_commands, load_command_class
+from django.db import connection
+
+from django_dhara import conf
+from django_dhara.conf import project
+from django_dhara.testing import InlineBackend
+
+
+def messages(id_, **options):
+    return [message for message in run_checks(**options) if message.id == id_]
+
+
+def hints_for(variable):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(variable, "1")
+        return [message.hint for message in messages("dhara.W003", tags=["celery"])]
+
+
+def flags_and_variables():
+    for name in (name for name, app in get_commands().items() if app == "django_dhara"):
+        for action in load_command_class("django_dhara", name).create_parser("", name)._actions:
+            for variable in re.findall(r"Environment: (\w+)", action.help or ""):
+                yield from ((flag, variable) for flag in action.option_strings)
+
+
+def test_a_variable_that_is_named_after_a_flag_or_lacks_a_letter_is_reported():
+    pairs = set(flags_and_variables())
+    known = {variable for _, variable in pairs} | {f"DHARA_{name.upper()}" for name in conf.OPTIONS}
+    assert ("--drain-timeout", "DHARA_DRAIN_SECONDS") in pairs
+    for flag, variable in pairs:
+        assert hints_for(variable) == []
+        for wrong in {"DHARA" + flag[1:].replace("-", "_").upper(), variable[:-1]} - known:
+            assert hints_for(wrong) == [f"Did you mean {variable}?"], f"{wrong}: see FLAG_VARIABLES"
+
+
+@pytest.mark.parametrize("name", ["DHARA_LEASE", "DHARA_LEASE_TIMEOUT", "dhara_lease_seconds"])
+def test_a_variable_with_another_unit_or_case_is_reported(name):
+    assert hints_for(name) == ["Did you mean DHARA_LEASE_SECONDS?"]
+
+
+@pytest.mark.parametrize("name", ["DHARA_PORT", "DHARA_SERVICE_HOST", "DHARA_DATABASE_URL", "DHARA_VERSION"])
+def test_a_variable_of_the_project_or_its_host_is_not_reported(name):
+    assert hints_for(name) == []
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        [["a@x.org", "b@x.org"]],
+        ["a@x.org", ["b@x.org"]],
+        [[("Ann", "a@x.org"), ("Bo @ home", "b@x.org")]],
+        [("a@x.org", "a@x.org"), ("Bo", "b@x.org")],
+    ],
+)
+def test_nested_alert_addresses_are_all_kept(given, settings):
+    settings.DHARA = {"ALERT_EMAILS": given}
+    assert project.read().alert_emails == ("a@x.org", "b@x.org")
+
+
+class OwnBackend(InlineBackend):
+    pass
+
+
+@pytest.mark.parametrize(
+    "path", ["django_dhara.testing.InlineBackend", "django_dhara.testing.ManualBackend", f"{__name__}.OwnBackend"]
+)
+def test_a_backend_for_tests_is_reported_before_a_deploy(path, settings):
+    settings.TASKS = {**settings.TASKS, "mail": {"BACKEND": path}}
+    assert messages("dhara.W027") == []
+    [message] = messages("dhara.W027", include_deployment_checks=True)
+    assert "TASKS['mail']" in message.msg
+
+
+def test_an_installed_psycopg2_is_reported(tmp_path, monkeypatch):
+    (tmp_path / "psycopg2.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    [message] = messages("dhara.W028")
+    assert "IN %s" in message.hint
+
+
+@pytest.mark.parametrize(("path", "count"), [("app", 1), ("app, public", 0)])
+def test_a_search_path_that_hides_the_tables_is_reported(db, path, count):
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE SCHEMA app; SET LOCAL search_path = {path}")
+    assert len(messages("dhara.W029", databases=["default"], tags=["database"])) == count
+    assert ("auth_user" in connection.introspection.table_names()) == (not count)
