@@ -25,13 +25,14 @@ class DharaConfig(AppConfig):
         _wait_for_fix_on_load_error()
 
     def ready(self) -> None:
-        from django.db.models.signals import post_migrate
+        from django.db.models.signals import post_migrate, pre_migrate
 
         from django_dhara import checks
         from django_dhara.conf import project
         from django_dhara.mail import checks as mail_checks
         from django_dhara.telemetry import counters, log_receivers
 
+        pre_migrate.connect(_protect_other_apps, sender=self)
         post_migrate.connect(_record_squash, sender=self)
         checks.install()
         mail_checks.install()
@@ -41,6 +42,12 @@ class DharaConfig(AppConfig):
             from django_dhara.metrics import shared
 
             shared.install()
+
+
+def _protect_other_apps(plan: Any = None, **kwargs: Any) -> None:
+    from django_dhara.management.migration_history import refuse_to_unapply_dependents
+
+    refuse_to_unapply_dependents([migration for migration, is_backwards in plan or () if is_backwards])
 
 
 def _record_squash(using: str, plan: object = None, **kwargs: Any) -> None:

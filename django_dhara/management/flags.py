@@ -33,6 +33,14 @@ BROKEN_PIPE_EXIT_CODE = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 
 MAX_CHARACTERS = 800
 
 
+class CommandFailed(CommandError, SystemExit):
+    """An exit code other than 0, under `call_command()`. Callers that were written for 1.0 catch `SystemExit`."""
+
+    def __init__(self, name: str, code: int) -> None:
+        super().__init__(f"{name} failed with exit code {code}.", returncode=code)
+        self.code = code
+
+
 class Command(BaseCommand):
     """The base class of the management commands. It reports usage errors and database errors in one line."""
 
@@ -44,10 +52,21 @@ class Command(BaseCommand):
         try:
             with _exit_on_broken_pipe(), database_errors.as_command_errors() if self.tells_outages else nullcontext():
                 return super().execute(*args, **options)
-        except SystemCheckError:
+        except (SystemCheckError, CommandFailed):
             raise
         except CommandError as error:
             raise CommandError(to_one_line(str(error)), returncode=error.returncode) from error
+
+    @property
+    def _name(self) -> str:
+        return type(self).__module__.rpartition(".")[2]
+
+    def finish(self, code: int) -> None:
+        """Report the exit code of a command that has printed its result. For 0, return to the caller."""
+        if code and self._called_from_command_line:  # type: ignore[attr-defined]
+            sys.exit(code)
+        if code:
+            raise CommandFailed(self._name, code)
 
     def for_each_backend(self, alias: str, action: Callable[[DharaBackend], None]) -> None:
         """Apply an action to a backend, or to each of its shards. A shard that fails does not stop the others."""

@@ -16,6 +16,7 @@ from django.apps import apps
 from django.core.management.base import CommandError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
@@ -94,6 +95,22 @@ def allow_missing_squash(alias: str) -> None:
     if is_recorded and AppliedMigration._meta.db_table in connection.introspection.table_names():  # noqa: SLF001
         row = AppliedMigration(app=_OUR_SQUASH.app, name=_OUR_SQUASH.name, file_may_go=True)
         AppliedMigration.objects.using(alias).bulk_create([row], ignore_conflicts=True)
+
+
+def refuse_to_unapply_dependents(backwards: Collection[Migration]) -> None:
+    """Stop `migrate dhara zero`, or a smaller step back, from taking the tables of other apps with it.
+
+    Raises:
+        CommandError: the migrations to unapply include both Dhara's and others.
+    """
+    others = [migration for migration in backwards if migration.app_label != "dhara"]
+    causes = [migration for migration in others if any(app == "dhara" for app, _ in migration.dependencies)]
+    if causes and len(others) < len(backwards):
+        raise CommandError(
+            f"This would also unapply {', '.join(sorted(map(str, others)))}, which can delete your own data. Nothing "
+            f"was changed. To keep them, remove 'dhara' from the dependencies of {', '.join(map(str, causes))}. "
+            "To unapply them, migrate their apps back first."
+        )
 
 
 class History:

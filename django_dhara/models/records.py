@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import uuid
+from typing import Any
 
 from django.db import models
 from django.db.models.functions import Now
+from django.db.models.signals import pre_save
+from django.dispatch import receiver
 
 from django_dhara.models.bounds import readable
 
@@ -100,6 +103,14 @@ class AppliedMigration(models.Model):
 
     def __str__(self) -> str:
         return f"{self.app}.{self.name}"
+
+
+@receiver(pre_save, sender=AppliedMigration)
+def _keep_own_record(instance: AppliedMigration, raw: bool, using: str, **kwargs: Any) -> None:
+    """Let `loaddata` add only the records that this database lacks. Their ids differ from one database to the next."""
+    if raw:
+        own = AppliedMigration.objects.using(using).filter(app=instance.app, name=instance.name).values().first()
+        vars(instance).update(own or {"id": None})
 
 
 class Environment(models.Model):

@@ -53,8 +53,7 @@ def test_call_command_serves_the_shards_in_turn_and_only_in_a_burst():
     results = [work.enqueue(f"{shard}:a") for shard in SHARDS]
     with pytest.raises(CommandError, match=r"Serving several backends \(home, eu, us\) needs a process for each"):
         run("dhara_worker")
-    with pytest.raises(SystemExit, match="0"):
-        run("dhara_worker", "--burst")
+    run("dhara_worker", "--burst")
     assert [work.get_result(result.id).return_value for result in results] == list(SHARDS.values())
 
 

@@ -54,8 +54,7 @@ def test_the_page_names_the_files_that_a_task_passes(transactional_db, monkeypat
     passed.clear()
     with transaction.atomic():
         look.enqueue()
-    with pytest.raises(SystemExit):
-        call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
+    call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
     rows = re.findall(r"^\| (Enqueue|Claim|Run|Settle) \| .* \| (.*) \|$", PAGE, flags=re.MULTILINE)
     named = {step: re.findall(r"`([\w/]+\.py)`", files) for step, files in rows}
     assert named == {step: [f for f in files if not f.startswith("management/")] for step, files in passed.items()}

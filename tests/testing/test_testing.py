@@ -643,8 +643,7 @@ class TestWorkerCommand(TestCase):
 class TestWorkerCommandWithRealTransactions(TransactionTestCase):
     def test_it_runs_in_a_transaction_test_case(self):
         write.enqueue("a")
-        with pytest.raises(SystemExit):
-            call_command("dhara_worker", "--burst", "--no-reload", stdout=StringIO())
+        call_command("dhara_worker", "--burst", "--no-reload", stdout=StringIO())
         self.assertEqual(notes(), ["a"])
 
 

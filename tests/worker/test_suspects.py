@@ -17,9 +17,7 @@ from tests.support.rows import a_task
 def test_worker_runs_suspects_without_pausing_between_them(transactional_db):
     for number in range(5):
         a_task(lost=1, function="tests.app.tasks.count", payload={"args": [f"task {number}"], "kwargs": {}})
-    with pytest.raises(SystemExit) as stopped:
-        call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
-    assert stopped.value.code == 0
+    call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
     # A burst worker exits instead of waiting for its next poll, so any pause would leave tasks unfinished.
     assert set(Task.objects.values_list("state", flat=True)) == {State.COMPLETED}
     # The child process uses the test database, not the one in the settings.

@@ -3,7 +3,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import sys
 import textwrap
 from collections import Counter
 from typing import Any
@@ -55,8 +54,7 @@ class Command(flags.Command):
             self.stdout.write(json.dumps(_json_report(backends, findings), indent=2, default=str))
         else:
             self._print(backends, findings)
-        if code := _exit_code(findings, options["fail_on"]):
-            sys.exit(code)
+        self.finish(_exit_code(findings, options["fail_on"]))
 
     def _print(self, backends: list[DharaBackend], findings: list[Finding]) -> None:
         width = min(shutil.get_terminal_size((100, 20)).columns, 120)

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -58,7 +57,7 @@ class Command(flags.Command):
         else:
             self.stdout.write(f"{status}: {'; '.join(finding.reason for finding in failures or findings)}")
         self.stdout.flush()
-        sys.exit(1 if failures else 0)
+        self.finish(1 if failures else 0)
 
     def _examine(self, options: dict[str, Any]) -> list[CheckResult]:
         if options["heartbeat_file"]:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import sys
 from functools import partial
 from time import monotonic, sleep
 from typing import Any
@@ -36,7 +35,7 @@ class Command(flags.Command):
             return
         backend = flags.get_backend(options["backend"])
         services: list[Service] = [self._make_reaper(backend), Alerter(backend.settings.database)]
-        sys.exit(run_services(services, backend.settings, "dhara reaper"))
+        self.finish(run_services(services, backend.settings, "dhara reaper"))
 
     def _make_reaper(self, backend: DharaBackend) -> Reaper:
         return Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))

@@ -93,14 +93,15 @@ class Command(flags.Command):
         names = [given] if given in task_backends.settings else [name.strip() for name in given.split(",")]
         aliases = list(dict.fromkeys(alias for name in names for alias in shards.expand(name)))
         if len(aliases) == 1:
-            sys.exit(self._serve({**options, "backend": aliases[0]}))
+            self.finish(self._serve({**options, "backend": aliases[0]}))
+            return
         for alias in aliases:  # report a mistake once, instead of from each worker at each of its starts
             _select_queues(alias, set(flags.get_backend(alias).queues), options)
         if self._owns_command_line:
             self._supervise(aliases, options)
         if not options["burst"] or options["metrics_port"] or self._called_from_command_line:  # type: ignore[attr-defined]
             raise CommandError(_SEVERAL_BACKENDS_MESSAGE.format(", ".join(aliases)))
-        sys.exit(max(self._serve({**options, "backend": alias}) for alias in aliases))
+        self.finish(max(self._serve({**options, "backend": alias}) for alias in aliases))
 
     def _supervise(self, aliases: list[str], options: dict[str, Any]) -> NoReturn:
         path, port = options["heartbeat_file"], options["metrics_port"]
