@@ -7,10 +7,10 @@ arrives, not even the server's own timeout error.
 
 from __future__ import annotations
 
+import selectors
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from selectors import PollSelector
 from time import monotonic
 from typing import Any
 
@@ -250,7 +250,7 @@ def _enforce_deadline(connection: _Connection, gen: Any) -> Any:
 
 def _is_ready(connection: _Connection, events: int) -> bool:
     """Ask the socket itself. Before version 3.2.11, psycopg's C extension also reports it as ready after a timeout."""
-    with PollSelector() as selector:
+    with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:  # Windows has no poll()
         selector.register(connection.fileno(), events)
         return bool(selector.select(0))
 

@@ -61,6 +61,14 @@ class Command(BaseCommand):
     def _name(self) -> str:
         return type(self).__module__.rpartition(".")[2]
 
+    def require_posix(self) -> None:
+        try:
+            import fcntl  # noqa: F401
+        except ImportError:
+            raise CommandError(
+                f"{self._name} needs a POSIX system such as Linux, so on Windows run it in WSL or in a container."
+            ) from None
+
     def finish(self, code: int) -> None:
         """Report the exit code of a command that has printed its result. For 0, return to the caller."""
         if code and self._called_from_command_line:  # type: ignore[attr-defined]

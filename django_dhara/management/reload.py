@@ -30,7 +30,7 @@ from django.core.management.base import SystemCheckError
 from django.utils import autoreload
 
 from django_dhara.management import console
-from django_dhara.run import forks, output
+from django_dhara.run import forks, output, terminal_mode
 from django_dhara.telemetry import log_lines
 
 _RERUN_SCRIPT = str(Path(__file__).with_name("rerun.py"))
@@ -189,6 +189,7 @@ def _report_change(changed_file: Path) -> None:
 def _restart() -> NoReturn:
     output.flush()
     forks.kill_pools()
+    terminal_mode.restore()
     os.environ[_RESTART_TIME_ENV_VAR] = str(time.time())
     os.execv(sys.executable, _restart_arguments())  # noqa: S606
 

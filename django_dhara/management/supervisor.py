@@ -33,7 +33,7 @@ FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 30.0
 HUNG_SECONDS = 30.0
 #: The supervisor's way to pass on a second stop signal. Process managers often signal every process of a service, so a
 #: worker may receive the first signal twice, and cannot count the signals itself.
-INTERRUPT = signal.SIGUSR2
+INTERRUPT = getattr(signal, "SIGUSR2", signal.SIGTERM)  # Windows only imports this module
 
 
 class SupervisedWorker(Worker):

@@ -7,14 +7,16 @@ import select
 import shutil
 import signal
 import sys
-import termios
-import tty
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
 from django_dhara.management.overview_text import Line
+
+with suppress(ImportError):  # on Windows, `dhara_top` says that it cannot run
+    import termios
+    import tty
 
 _ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l", "\x1b[0m\x1b[?25h\x1b[?1049l"
 _STYLES = {"head": "\x1b[1m", "harm": "\x1b[1;31m", "title": "\x1b[7m", "old": "\x1b[2m"}

@@ -19,6 +19,8 @@ One run:
     lifeline.py          kills other processes when this one ends
     output.py            keeps `print()` working when nothing reads the output
     hangup.py            handles SIGHUP and a closed terminal
+    terminal_mode.py     restores the terminal after a breakpoint
+    thread_safety.py     advises child processes for code that does not work on threads
     stacks.py            shows where a function is
 
 Where it runs:

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -55,7 +56,7 @@ from django_dhara.limits import keys
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.logs.warn import warn
 from django_dhara.results import has_typed_value
-from django_dhara.run import backoff, deadlines, interrupts, unstarted
+from django_dhara.run import backoff, deadlines, interrupts, thread_safety, unstarted
 from django_dhara.run.announcements import clear_locals
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.forks import forks
@@ -187,6 +188,7 @@ def _execute(run: Run) -> Outcome:
     except BaseException as error:
         for seconds in _pauses_until_drain(run, error):
             sleep(seconds)
+        thread_safety.explain(error)
         return outcome_for_exception(run, error)
 
 
@@ -210,6 +212,8 @@ def _execute_plain(run: Run) -> Outcome:
     except Suspended:
         _raise_if_postponed(run)
         raise
+    if thread_safety.PYPLOT in sys.modules:
+        thread_safety.warn_of_pyplot(run.options)
     unstarted.refuse(run, value)
     run.raise_if_cancel_seen()
     _load_skipped_steps(run)

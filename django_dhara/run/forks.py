@@ -15,6 +15,7 @@ from multiprocessing import active_children, current_process, util
 from multiprocessing.process import BaseProcess
 from typing import Any, NoReturn
 
+from django_dhara.run import terminal_mode
 from django_dhara.run.lifeline import Lifeline
 
 #: How long an exiting worker waits for `multiprocessing` to clean up.
@@ -73,6 +74,7 @@ def exit_process(code: int) -> NoReturn:
     """End this process and its pools at once."""
     try:
         kill_pools()
+        terminal_mode.restore()
     finally:
         os._exit(code)
 

@@ -72,8 +72,7 @@ _watcher: threading.Thread | None = None
 def call_with_soft_timeout(seconds: float, function: Callable[[], Any]) -> Any:
     """Call a synchronous function with a soft timeout."""
     _patch_cursors()
-    thread = threading.current_thread()
-    handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
+    handler = signal.signal(signal.SIGUSR1, _on_signal) if _gets_signals(threading.get_ident()) else None
     try:
         with greenlets.on_resume(_raise_if_safe):
             try:
@@ -170,8 +169,13 @@ def _is_due(thread: int) -> bool:
     return monotonic() >= _alarms.get(thread, float("inf"))
 
 
+def _gets_signals(thread: int) -> bool:
+    """Windows lacks the signal, so a test's main thread is interrupted there like any other thread."""
+    return thread == threading.main_thread().ident and hasattr(signal, "SIGUSR1")
+
+
 def _interrupt_thread(thread: int) -> None:
-    if thread == threading.main_thread().ident:
+    if _gets_signals(thread):
         signal.pthread_kill(thread, signal.SIGUSR1)
     elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None) is not None:  # noqa: SLF001
         _raise_on_thread(thread, SoftTimeout)

@@ -407,6 +407,24 @@ ASYNC_CONNECTIONS = _worker_event(
     "Worker %(worker)s may open %(connections)d connections, %(count)d of them for async functions, but the limit is "
     "%(most)d (%(limit)s). Set ASYNC_CONNECTIONS to a number that leaves room for your site.",
 )
+INLINE_LOOP = _task_event(
+    "task.inline_loop",
+    WARNING,
+    "%(function)s enqueues itself for later, but InlineBackend runs it at once, which can repeat until Python's "
+    "recursion limit. Use ManualBackend, or DharaBackend with a worker.",
+)
+NO_INIT = _worker_event(
+    "worker.no_init",
+    WARNING,
+    "The worker is process 1, so programs that tasks leave behind stay as zombies. "
+    "Start it with an init process, such as tini or `docker run --init`.",
+)
+NOT_THREAD_SAFE = _worker_event(
+    "worker.not_thread_safe",
+    WARNING,
+    "%(library)s is loaded, and is not thread-safe: tasks that use it at the same time can get each other's data. "
+    "Run those tasks on a worker with --processes.",
+)
 CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
 WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")

@@ -41,12 +41,13 @@ from django_dhara.flows.wait import Part
 from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.followers import follower_row
-from django_dhara.signals import send_signal, task_canceled, task_committed
+from django_dhara.signals import current_run, send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry, scopes
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.routing import on_shard
+from django_dhara.telemetry import log_lines
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
@@ -445,6 +446,9 @@ def _copy_call_values(existing: Entry, source: Entry) -> None:
 def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     from django_dhara.testing.drain import MAX_RUNS, Drain  # avoid a circular import
 
+    caller, function = current_run.get(), entry.claim.function
+    if caller and caller.claim.function == function and entry.run_at > timezone.now():
+        log_lines.INLINE_LOOP.log_throttled(function, function=function)
     drain = Drain(backend, backend.memory, horizon=timedelta(0))
     for _run in range(MAX_RUNS):
         drain.run(mark_running(entry, drain.worker))

@@ -1,13 +1,14 @@
 """The checks of what surrounds the settings: the environment, the installed drivers and the database's schemas."""
 
 import re
+from datetime import timedelta
 
 import pytest
 from django.core.checks import run_checks
 from django.core.management import get_commands, load_command_class
 from django.db import connection
 
-from django_dhara import conf
+from django_dhara import conf, task
 from django_dhara.conf import project
 from django_dhara.testing import InlineBackend
 
@@ -75,6 +76,21 @@ def test_a_backend_for_tests_is_reported_before_a_deploy(path, settings):
     assert messages("dhara.W027") == []
     [message] = messages("dhara.W027", include_deployment_checks=True)
     assert "TASKS['mail']" in message.msg
+
+
+@task
+def repeat(times):
+    if times:
+        repeat.using(run_after=timedelta(hours=1)).enqueue(times - 1)
+
+
+def test_the_inline_backend_warns_if_a_task_enqueues_itself_for_later(settings, caplog):
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.InlineBackend"}}
+    for _ in range(2):
+        repeat.using(run_after=timedelta(hours=1)).enqueue(0)
+    assert "enqueues itself" not in caplog.text
+    repeat.enqueue(1)
+    assert "repeat enqueues itself for later" in caplog.text
 
 
 def test_an_installed_psycopg2_is_reported(tmp_path, monkeypatch):

@@ -182,6 +182,7 @@ def test_a_worker_stops_on_sigterm_as_pid_1(crew, database):  # C05
     [inner] = subprocess.run(["pgrep", "-P", str(outer.pid)], capture_output=True, text=True).stdout.split()
     os.kill(int(inner), signal.SIGTERM)
     assert outer.ends(10) == 0
+    assert "docker run --init" in outer.log
 
 
 @needs_pid_namespace

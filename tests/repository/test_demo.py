@@ -519,3 +519,13 @@ def test_the_demo_starts_a_postgresql_of_its_own(home):
     assert run.returncode == 0, run.stdout + run.stderr
     left = subprocess.run(["ps", "-eww", "-o", "args="], capture_output=True, text=True).stdout
     assert str(home) not in left
+
+
+def test_the_demo_waits_for_workers_that_start_slowly(monkeypatch, capsys):
+    clock = Mock(monotonic=Mock(side_effect=range(0, 10_000, 20)))
+    monkeypatch.setattr("example_project.shop.demo.crew.time", clock)
+    with Crew() as crew:
+        crew.wait_until(lambda: clock.sleep.call_count == 6)
+        assert "Still waiting" in capsys.readouterr().err
+        with pytest.raises(CommandError, match="not ready after 600 s"):
+            crew.wait_until(lambda: False)

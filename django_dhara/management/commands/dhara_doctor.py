@@ -46,6 +46,7 @@ class Command(flags.Command):
         )  # fmt: skip
 
     def handle(self, *args: Any, **options: Any) -> None:
+        self.require_posix()
         if os.environ.get("NO_COLOR"):
             self.style = no_style()
         backends = _select_backends(options["backend"], options["database"])

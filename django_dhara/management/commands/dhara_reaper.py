@@ -33,6 +33,7 @@ class Command(flags.Command):
         if options["once"]:
             self.for_each_backend(options["backend"], self._rescue_once)
             return
+        self.require_posix()
         backend = flags.get_backend(options["backend"])
         services: list[Service] = [self._make_reaper(backend), Alerter(backend.settings.database)]
         self.finish(run_services(services, backend.settings, "dhara reaper"))

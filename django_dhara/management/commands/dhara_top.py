@@ -27,6 +27,7 @@ class Command(flags.Command):
         overview_command.add_range(parser, default="5m")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        self.require_posix()
         backend = flags.get_backend(options["backend"])
         if not (sys.stdin.isatty() and sys.stdout.isatty()):
             raise CommandError("dhara_top needs a terminal. Use dhara_stats instead.", returncode=2)

@@ -28,7 +28,7 @@ from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.management import console, flags, reload, worker_flags
 from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
-from django_dhara.run import forks, hangup, output
+from django_dhara.run import forks, hangup, output, terminal_mode
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
@@ -53,6 +53,8 @@ class Command(flags.Command):
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
+        self.require_posix()
+        terminal_mode.save()
         output.protect()
         forks.watch_pools()
         console.setup_logging(options.get("log_format"))
@@ -89,6 +91,8 @@ class Command(flags.Command):
             log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(reason), hint=str(message.hint or ""))
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if os.getpid() == 1:
+            log_lines.NO_INIT.log()
         given = options["backend"]
         names = [given] if given in task_backends.settings else [name.strip() for name in given.split(",")]
         aliases = list(dict.fromkeys(alias for name in names for alias in shards.expand(name)))

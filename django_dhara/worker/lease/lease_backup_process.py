@@ -6,28 +6,32 @@ time and has to be ready within seconds on a busy machine.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import select
 import signal
 import struct
 import sys
-import termios
+from contextlib import suppress
 from mmap import mmap
 from time import monotonic, sleep
 from typing import Any
 from uuid import UUID
 
+with suppress(ImportError):  # on Windows, the worker must be importable, so that its command can say what it needs
+    import fcntl
+    import termios
+
+    #: The signal used to check that the worker is alive. The worker responds by writing a byte to a pipe. A process
+    #: without a handler ignores this signal.
+    SIGNAL = signal.SIGURG
+    #: A supervisor may send these signals to the whole process group, but this process is needed during the drain.
+    STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+
 #: The time of the control loop's last iteration. It uses the monotonic clock, which all processes share.
 LOOP_TIMESTAMP = struct.Struct("d")
 #: Each row holds a run's task id, its lease number, and when it times out. The rows follow `LOOP_TIMESTAMP`.
 ROW = struct.Struct("16sqd")
-#: The signal used to check that the worker is alive. The worker responds by writing a byte to a pipe. A process without
-#: a handler ignores this signal.
-SIGNAL = signal.SIGURG
-#: A supervisor may send these signals to the whole process group, but this process is still needed during the drain.
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 #: How long to wait for the worker to respond to the signal, and how long to wait before retrying a failed renewal.
 RESPONSE_SECONDS, RETRY_SECONDS = 1.0, 0.5
 #: A dummy worker id to use for renewals. With the real id, a renewal would also count as the worker's heartbeat. That

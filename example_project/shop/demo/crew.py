@@ -25,7 +25,8 @@ time.sleep(5)
 shutil.rmtree(sys.argv[1], ignore_errors=True)
 os.killpg(0, signal.SIGKILL)
 """
-START_SECONDS = 30.0
+#: On a busy machine, a start can take minutes. A process that fails is noticed at once.
+START_SECONDS, NOTICE_SECONDS = 600.0, 30.0
 STOP_SECONDS = 8.0
 
 
@@ -68,12 +69,15 @@ class Crew:
         Raises:
             CommandError: a process ended, or it takes too long.
         """
-        give_up = time.monotonic() + START_SECONDS
+        began, notice_after = time.monotonic(), NOTICE_SECONDS
         while not is_up():
             self.check()
-            if time.monotonic() > give_up:
+            if (waited := time.monotonic() - began) > notice_after:
                 said = "; ".join(f"{name}: {self._last_lines(name)}" for name in self.members)
-                raise CommandError(f"the processes are not ready after {START_SECONDS:g} s. {said}")
+                if waited > START_SECONDS:
+                    raise CommandError(f"the processes are not ready after {START_SECONDS:g} s. {said}")
+                sys.stderr.write(f"Still waiting after {waited:.0f} s; Ctrl-C stops. Output so far: {said}\n")
+                notice_after += NOTICE_SECONDS
             time.sleep(0.05)
 
     def check(self) -> None:

@@ -44,7 +44,8 @@ from django_dhara.contrib.celery.schedules import crontab
 _TAKE_OPTIONS = ("apply_async", "apply_async_on_commit", "send_task", "retry", "set", "signature", "subtask")
 _PARAMETERS = {*signature(Task.retry).parameters, "app", "body", "header", "immutable", "name", "producer", "task"}
 _BUILDERS = (canvas.signature, canvas.Signature, canvas.chain, canvas.chord, canvas.group)
-_PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, signal.alarm, signal.setitimer, signal.signal)
+_TIMERS = [getattr(signal, name) for name in ("alarm", "setitimer") if hasattr(signal, name)]  # Windows has neither
+_PROCESS_WIDE = (asyncio.get_event_loop, os.chdir, *_TIMERS, signal.signal)
 _SETS_CONTEXT = (decimal.setcontext, set_script_prefix)
 _DATABASE_ERROR_RE = re.compile(r"(?<!kombu.exceptions.)\b(Data|Database|Integrity|Operational)Error\b")
 _WRITES = {"bulk_create", "create", "save"}
