@@ -16,7 +16,8 @@ RUN apt-get update \
 COPY --from=build /venv /venv
 COPY . /app
 WORKDIR /app
-ENV PATH=/venv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+# gunicorn and some libraries write to the home folder.
+ENV PATH=/venv/bin:$PATH HOME=/tmp PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001
 # The exec form: in the shell form SIGTERM reaches a shell, which does not pass it on.
 ENTRYPOINT ["/usr/bin/tini", "--"]

@@ -21,7 +21,8 @@ services:
     volumes:
       - database:/var/lib/postgresql
     healthcheck:
-      test: ["CMD", "pg_isready", "--username", "shop", "--dbname", "shop"]
+      # Over TCP, because the temporary server that sets up a new volume answers on the Unix socket.
+      test: ["CMD", "pg_isready", "--host", "127.0.0.1", "--username", "shop", "--dbname", "shop"]
       interval: 2s
       retries: 30
     # The server ends its sessions and writes a checkpoint; 10 s may be too few for that.

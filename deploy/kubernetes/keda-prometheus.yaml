@@ -24,8 +24,11 @@ spec:
         serverAddress: http://prometheus.monitoring.svc:9090
         # Each site that is scraped says the same of the database: max, not sum. Where nothing waits it says nothing of
         # it, and that is 0; where nobody is scraped there is no answer, and KEDA leaves the pods as they are.
+        # Tasks with limits count only while all workers are full. Otherwise they wait for their limit.
         query: |
-          max(dhara_queue_oldest_ready_seconds{backend="default"} unless dhara_queue_paused == 1)
+          max((dhara_queue_oldest_ready_seconds{backend="default"} unless dhara_queue_paused == 1)
+              or (dhara_line_oldest_seconds{backend="default"}
+                  and on (backend) (dhara_slots{status="busy"} >= ignoring (status) dhara_slots{status="all"})))
             or 0 * max(dhara_workers{backend="default"})
         threshold: "10"
         activationThreshold: "1"

@@ -33,6 +33,9 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          # gunicorn does not start without a temporary folder.
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
           # DHARA = {"OBSERVE_NETWORKS": "10.0.0.0/8"} lets the kubelet see readyz; the Host header is one of ALLOWED_HOSTS.
           readinessProbe:
             httpGet: {path: /dhara/readyz, port: http, httpHeaders: [{name: Host, value: shop.example.com}]}
@@ -43,3 +46,5 @@ spec:
             periodSeconds: 15
             timeoutSeconds: 5
             failureThreshold: 4
+      volumes:
+        - {name: tmp, emptyDir: {}}

@@ -4,6 +4,7 @@ Install the linters with `uv pip install --group deploy`, and systemd and pgboun
 """
 
 import configparser
+import json
 import os
 import re
 import shlex
@@ -11,16 +12,22 @@ import shutil
 import signal
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from django_dhara import Limit, Rate, limits, pause, task
 from django_dhara.conf import Options
+from django_dhara.database import sql
+from django_dhara.limits import rules
 from django_dhara.management.commands import dhara_doctor, dhara_migrate, dhara_worker
 from example_project.localdb.place import PROJECT
+from tests.chaos.cluster.network import NoNamespace, isolated
+from tests.support.admin import a_worker
 from tests.support.polling import until
-from tests.support.processes import Process
+from tests.support.processes import Process, url_of
 
 DEPLOY = PROJECT / "deploy"
 UNIT = DEPLOY / "systemd/dhara-worker@.service"
@@ -96,11 +103,26 @@ def test_the_keda_manifests_use_only_known_fields():
         assert "fallback" not in scaled["spec"], "it needs AverageValue"
 
 
-def test_prometheus_understands_the_query(tmp_path):
-    [trigger] = documents(DEPLOY / "kubernetes/keda-prometheus.yaml")[0]["spec"]["triggers"]
-    query = " ".join(trigger["metadata"]["query"].split())
-    (tmp_path / "rules.yml").write_text(f"groups: [{{name: keda, rules: [{{record: 'latency', expr: '{query}'}}]}}]\n")
-    assert "SUCCESS: 1 rules found" in says(tool("promtool"), "check", "rules", tmp_path / "rules.yml")
+def keda_query(source):
+    [trigger] = documents(DEPLOY / f"kubernetes/keda-{source}.yaml")[0]["spec"]["triggers"]
+    return trigger["metadata"]["query"]
+
+
+def test_the_prometheus_query_counts_limited_tasks_while_the_workers_are_full(tmp_path):
+    series = {
+        'dhara_queue_oldest_ready_seconds{backend="default",queue="mail"}': "2 2 90",
+        'dhara_line_oldest_seconds{backend="default",function="export"}': "60 60 60",
+        'dhara_slots{backend="default",status="all"}': "10 10 10",
+        'dhara_slots{backend="default",status="busy"}': "3 10 10",
+    }
+    expected = [
+        {"expr": keda_query("prometheus"), "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": value}]}
+        for minute, value in enumerate([2, 60, 90])
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    case = {"interval": "1m", "input_series": inputs, "promql_expr_test": expected}
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": [case]}))
+    says(tool("promtool"), "test", "rules", tmp_path / "test.yml")
 
 
 def test_yaml_is_well_formed():
@@ -192,8 +214,7 @@ def test_the_command_of_the_unit_drains_on_its_signal(crew, database):
 
 
 def test_the_keda_query_returns_the_latency_and_uses_the_index(database):
-    [query] = [trigger["metadata"]["query"] for document in documents(DEPLOY / "kubernetes/keda-postgresql.yaml")
-               for trigger in document["spec"].get("triggers", ())]  # fmt: skip
+    query = keda_query("postgresql")
     assert database.value(query) == 0.0
     for queue, seconds in (("mail", 30), ("paused", 3600), ("later", -600)):
         id_ = database.add("count", queue=queue)
@@ -209,6 +230,102 @@ def test_the_keda_query_returns_the_latency_and_uses_the_index(database):
     plan = "\n".join(line for (line,) in database.rows(f"EXPLAIN {query}"))
     assert "dhara_task_ready" in plan
     assert "Seq Scan on dhara_task" not in plan
+
+
+@task(limits=[Limit(1, per="tenant", name="keda"), Rate(1, timedelta(hours=1), name="keda rate")])
+def export(tenant):
+    pass
+
+
+def test_the_keda_query_counts_limited_tasks_that_wait_only_for_a_worker(database):
+    def is_counted(change="SELECT"):
+        with database.connection.transaction(force_rollback=True):
+            database.rows(change)
+            return database.value(keda_query("postgresql")) >= 600
+
+    worker = a_worker(concurrency=1, lease_seconds=3600)
+    rules.declare(sql.on("default"), "default", rules.limits_in_code("default"), [worker.id])
+    first, _ = export.enqueue("a"), export.enqueue("a")
+    database.rows("UPDATE dhara_task SET run_at = now() - interval '10 min'")
+    assert not is_counted(), "the worker has room"
+    assert is_counted("""UPDATE dhara_worker SET queues = '["mail"]'""")
+    start = "UPDATE dhara_task SET state = 'RUNNING', worker_id = %s, lease = 1, lease_until = now() WHERE id = %s"
+    database.rows(start, worker.id, first.id)
+    assert not is_counted(), "the tenant is at its limit"
+    limits.set("keda", 2)
+    assert is_counted()
+    key = "INSERT INTO dhara_limit_key (key, backend, stamp, kept_until, {}) "
+    key += "VALUES ('keda rate', 'default', gen_random_uuid(), now(), {})"
+    assert is_counted(key.format("tokens", 1))
+    assert not is_counted(key.format("tokens", 0))
+    assert not is_counted(key.format("throttled_until", "now() + interval '1 hour'"))
+    assert not is_counted("UPDATE dhara_override SET paused_at = now()")
+    limits.pause(export)
+    assert not is_counted()
+    limits.resume(export)
+    pause("default")
+    assert not is_counted()
+
+
+#: Runs in a network namespace, where 127.0.0.2 stands for the address that a platform's router connects to.
+REQUEST = """
+import sys, time, urllib.request
+while True:
+    try:
+        request = urllib.request.Request("http://127.0.0.2:8000/admin/login/", headers={"Host": "localhost"})
+        sys.exit(f"answered {urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).status}")
+    except OSError:
+        time.sleep(0.2)
+"""
+
+
+@pytest.mark.parametrize("file", ["Procfile", "kubernetes/web.yaml"])
+def test_the_site_starts_and_can_be_reached(file, database, tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/wsgi.py").write_text("from django.core.wsgi import *\napplication = get_wsgi_application()")
+    if file == "Procfile":
+        [command] = re.findall(r"^web: (.*)$", (DEPLOY / file).read_text(), re.MULTILINE)
+    else:
+        [container] = documents(DEPLOY / file)[0]["spec"]["template"]["spec"]["containers"]
+        assert container["args"] == documents(DEPLOY / "docker/compose.yaml")[0]["services"]["web"]["command"]
+        writable = {mount["mountPath"] for mount in container.get("volumeMounts", ())}
+        read_only = sorted({"/tmp", "/var/tmp", str(PROJECT)} - writable)  # where Python looks for a temporary folder
+        steps = [shlex.join(["mount", "-o", "bind,ro", path, path]) for path in read_only]
+        command = " && ".join([*steps, 'cd "$PWD"', shlex.join(["exec", *container["args"]])])
+    try:
+        words = isolated(["unshare", "--mount", "sh", "-c", f"python -c {shlex.quote(REQUEST)} & {command}"])
+    except NoNamespace as error:
+        pytest.skip(f"needs a network namespace: {error}")
+    env = {"PATH": f"{Path(tool('gunicorn')).parent}:{os.environ['PATH']}", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
+    env |= {"DATABASE_URL": url_of(database.parameters), "HOME": tmp_path, "PORT": 8000, "TMPDIR": ""}
+    site = Process(words, tmp_path / "log", **env)
+    try:
+        until(lambda: "answered" in site.log or not site.lives, 30)
+        assert "answered 200" in site.log
+        assert site.stop() == 0
+    finally:
+        site.kill()
+
+
+def test_the_database_check_of_compose_does_not_use_the_unix_socket(database):
+    """The image's temporary server has only that socket."""
+    _, program, *flags = documents(DEPLOY / "docker/compose.yaml")[0]["services"]["database"]["healthcheck"]["test"]
+    env = os.environ | {"PGHOST": database.parameters["host"], "PGPORT": str(database.parameters["port"])}
+    try:
+        words = isolated([tool(program), *flags])
+    except NoNamespace as error:
+        pytest.skip(f"needs a network namespace: {error}")
+    assert subprocess.run(words, env=env).returncode == 2
+
+
+def test_no_file_with_secrets_gets_into_the_image(tmp_path):
+    """Docker matches its patterns from the root of the context, as `glob()` does."""
+    secrets = {tmp_path / name for name in (".env", ".env.local", "deploy/docker/.env", "deploy/systemd/worker.env")}
+    for path in secrets:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    patterns = (DEPLOY / "docker/Dockerfile.dockerignore").read_text().split()
+    assert {path for pattern in patterns for path in tmp_path.glob(pattern)} == secrets
 
 
 def test_postgresql_accepts_the_recommended_settings(database):

@@ -5,7 +5,6 @@ import sys
 from pathlib import Path
 
 import psycopg
-import pytest
 from django.core.management import call_command
 from django.db import transaction
 
