@@ -36,7 +36,6 @@ from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
 from django_dhara import conf, hooks
-from django_dhara.checks.variables import check_variables
 from django_dhara.compat import is_callable
 from django_dhara.conf import defaults, project
 from django_dhara.conf.shards import all_shards
@@ -202,6 +201,8 @@ def _check_atomic_functions(alias: str, setting_path: str) -> Iterator[CheckMess
 
 def check_project(app_configs: object = None, **kwargs: object) -> Iterator[CheckMessage]:
     """Check the settings that all aliases in TASKS share."""
+    from django_dhara.checks.variables import check_variables
+
     yield from _check_dhara_setting()
     if not _has_tasks_api():
         yield Error(

@@ -36,9 +36,9 @@ MAX_CHARACTERS = 800
 class CommandFailed(CommandError, SystemExit):
     """An exit code other than 0, under `call_command()`. Callers that were written for 1.0 catch `SystemExit`."""
 
-    def __init__(self, name: str, code: int) -> None:
-        super().__init__(f"{name} failed with exit code {code}.", returncode=code)
-        self.code = code
+    def __init__(self, *args: Any, returncode: int = 1) -> None:
+        super().__init__(*args, returncode=returncode)
+        self.code = returncode
 
 
 class Command(BaseCommand):
@@ -74,7 +74,7 @@ class Command(BaseCommand):
         if code and self._called_from_command_line:  # type: ignore[attr-defined]
             sys.exit(code)
         if code:
-            raise CommandFailed(self._name, code)
+            raise CommandFailed(f"{self._name} failed with exit code {code}.", returncode=code)
 
     def for_each_backend(self, alias: str, action: Callable[[DharaBackend], None]) -> None:
         """Apply an action to a backend, or to each of its shards. A shard that fails does not stop the others."""

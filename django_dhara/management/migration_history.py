@@ -14,9 +14,8 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.core.management.base import CommandError
-from django.db import connections
+from django.db import connections, migrations
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
@@ -97,7 +96,7 @@ def allow_missing_squash(alias: str) -> None:
         AppliedMigration.objects.using(alias).bulk_create([row], ignore_conflicts=True)
 
 
-def refuse_to_unapply_dependents(backwards: Collection[Migration]) -> None:
+def refuse_to_unapply_dependents(backwards: Collection[migrations.Migration]) -> None:
     """Stop `migrate dhara zero`, or a smaller step back, from taking the tables of other apps with it.
 
     Raises:

@@ -439,11 +439,12 @@ def ids(text):
     return sorted(set(re.findall(r"dhara\.[EW]\d{3}", text)))
 
 
-SOURCE = Path(checks.__file__).read_text(encoding="utf-8")
+SOURCE = "".join(Path(checks.__file__).with_name(name).read_text("utf-8") for name in ("settings.py", "variables.py"))
 
 
 def test_every_id_has_a_test():
-    assert ids(Path(__file__).read_text(encoding="utf-8")) == ids(SOURCE)
+    files = Path(__file__), Path(__file__).with_name("test_surroundings.py")
+    assert ids("".join(file.read_text("utf-8") for file in files)) == ids(SOURCE)
 
 
 # DHARA, the settings of the whole project

@@ -862,7 +862,11 @@ def test_the_script_prefix_can_be_set():
         assert get_script_prefix() == "/shop/"
 
 
-@relies_on("Django", "_called_from_command_line _out", "management/commands/dhara_worker.py management/console.py")
+@relies_on(
+    "Django",
+    "_called_from_command_line _out",
+    "management/commands/dhara_worker.py management/console.py management/flags.py",
+)
 def test_a_command_knows_how_it_was_started_and_where_it_writes():
     """Under `call_command()`, a worker must not end or restart the process. And no message may be printed twice."""
     stream = StringIO()
