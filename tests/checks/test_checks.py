@@ -309,7 +309,7 @@ def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
     assert "DATABASES['default']" in message.msg
 
 
-def test_a_suitable_server_passes_before_the_first_migration(tasks, monkeypatch):
+def test_a_suitable_server_passes_before_the_first_migration(db, tasks, monkeypatch):
     monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(logged=None))
     assert list(checks.check_databases(databases=["default"])) == []
 
