@@ -50,6 +50,12 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 20
             failureThreshold: 60
+          # Stops a rollout whose workers are unhealthy, or have another environment's name.
+          readinessProbe:
+            exec: {command: ["grep", "-qv", "unhealthy", "/run/dhara/heartbeat"]}
+            initialDelaySeconds: 10
+            periodSeconds: 15
+            timeoutSeconds: 5
           # The control loop turns. It does not ask the database: a database that is away is no reason to restart.
           livenessProbe:
             exec: {command: ["sh", "-c", "find /run/dhara/heartbeat -newermt '-60 seconds' | grep -q ."]}

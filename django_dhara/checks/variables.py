@@ -23,13 +23,13 @@ FLAG_VARIABLES = (
     "MIGRATE_DATABASE", "MIGRATE_DSN", "MIGRATE_WAIT", "NAME", "ONCE", "PRUNE", "QUEUES", "RANGE", "REAP", "RELOAD",
     "SCHEDULE", "CANCELED_DAYS", "COMPLETED_DAYS", "DEAD_DAYS", "KEYED_DAYS",
 )  # fmt: skip
-_KNOWN = [f"DHARA_{name.upper()}" for name in (*FLAG_VARIABLES, *conf.OPTIONS)]
+_KNOWN = [f"DHARA_{name.upper()}" for name in (*FLAG_VARIABLES, *conf.OPTIONS, *project.VARIABLES.values())]
 
 
 def check_variables() -> Iterator[CheckMessage]:
     for name in sorted(name for name in os.environ if name.upper().startswith("DHARA_")):
         message, key = f"environment variable {name} is ignored.", name.removeprefix("DHARA_")
-        if key.lower() in project.KEYS:
+        if key.lower() in project.KEYS and name.upper() not in project.VARIABLES:
             if conf.get_env(name) and key not in (getattr(settings, "DHARA", None) or ()):  # the settings may read it
                 yield Warning(message, hint=f"Set DHARA[{key!r}] in your settings.", id="dhara.W003")
         elif name not in _KNOWN and (matches := _find_similar(name.upper())):

@@ -23,6 +23,11 @@ def hints_for(variable):
         return [message.hint for message in messages("dhara.W003", tags=["celery"])]
 
 
+@pytest.mark.parametrize("variable", project.VARIABLES)
+def test_the_variable_of_a_setting_is_known(variable):
+    assert (hints_for(variable), hints_for(variable[:-1])) == ([], [f"Did you mean {variable}?"])
+
+
 def flags_and_variables():
     for name in (name for name, app in get_commands().items() if app == "django_dhara"):
         for action in load_command_class("django_dhara", name).create_parser("", name)._actions:

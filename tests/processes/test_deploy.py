@@ -21,6 +21,7 @@ import pytest
 from django_dhara import Limit, Rate, limits, pause, task
 from django_dhara.conf import Options
 from django_dhara.database import sql
+from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.limits import rules
 from django_dhara.management.commands import dhara_doctor, dhara_migrate, dhara_worker
 from example_project.localdb.place import PROJECT
@@ -182,6 +183,15 @@ def test_the_probe_fails_for_a_missing_or_stale_heartbeat_file(file, tmp_path):
     os.utime(beat, (beat.stat().st_atime, beat.stat().st_mtime - 70))
     answers.append(subprocess.run(command, shell=True).returncode)
     assert answers == [1, 0, 1]
+
+
+@pytest.mark.parametrize("problem", ["", "the database belongs to another environment"])
+def test_an_unhealthy_worker_is_not_ready(tmp_path, problem):
+    [words] = re.findall(r'\["grep".*\]', (DEPLOY / "kubernetes/worker.yaml").read_text())
+    file = HeartbeatFile(str(tmp_path / "heartbeat"))
+    file.report(problem)
+    file.begin()
+    assert subprocess.run(json.loads(words.replace("/run/dhara", str(tmp_path)))).returncode == bool(problem)
 
 
 def test_honcho_starts_a_worker_and_lets_it_drain(database, tmp_path):

@@ -114,11 +114,13 @@ def test_a_task_that_arrives_together_with_another_name_is_handed_back(crew, dat
     try:
         database.rows("CREATE TRIGGER restore AFTER UPDATE ON dhara_task FOR EACH ROW EXECUTE FUNCTION restore()")
         task = database.add("count", "mail", max_attempts=1)
+        old = database.add("count", "old", state="COMPLETED", finished_at=timezone.now() - timedelta(days=400))
         assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT="staging").ends(30) == 1
     finally:
         database.rows("DROP FUNCTION restore CASCADE")
     row = database.task(task)
     assert (row["state"], row["failures"], row["interrupted"], database.effects()) == ("PENDING", 0, 0, 0)
+    assert database.states(old) == ["COMPLETED"]  # a worker that exits normally prunes first
 
 
 def test_naming_a_running_site_lets_its_functions_finish(crew, database, adopt, tmp_path):
