@@ -1,21 +1,25 @@
-"""Reads the body of a request, enforces its size limit, and parses it as strict JSON."""
+"""Reads the body of a request, enforces its size limit, parses it as strict JSON, and rejects misplaced input."""
 
 from __future__ import annotations
 
 import json
 import re
 import sys
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
+from itertools import islice
 from typing import Any, NoReturn
 
-from django.http import HttpRequest
+from django.http import HttpRequest, QueryDict
 from django.urls.converters import UUIDConverter
 from ninja.parser import Parser
 from pydantic import BaseModel
 
+from django_dhara import search
 from django_dhara.api import scope
 from django_dhara.api.problems import MAX_ERRORS, Problem
 from django_dhara.conf import project
+from django_dhara.encoding.payload import plain
+from django_dhara.tasks import registry
 
 #: The maximum number of tasks that one task can wait for.
 MAX_AFTER = 10_000
@@ -28,11 +32,22 @@ def read_body(request: HttpRequest) -> None:
         Problem: the body is too large, or its content type is not JSON.
     """
     max_bytes = project.read_with_fallbacks().api_max_body_bytes
-    if _content_length(request) > max_bytes or len(data := request.read(max_bytes + 1)) > max_bytes:
+    if _content_length(request) > max_bytes or len(data := _body_stream(request).read(max_bytes + 1)) > max_bytes:
         raise Problem("too-large", f"The body must not be larger than {max_bytes:,} bytes.")
     if data and request.content_type != "application/json":
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     request._body = data  # noqa: SLF001 - Django caches `request.body` in this attribute
+
+
+def _body_stream(request: HttpRequest) -> Any:
+    """Return the source of the body. Under WSGI, Django would take a chunked body for an empty one."""
+    if "Transfer-Encoding" not in request.headers or _content_length(request) or "wsgi.input" not in request.META:
+        return request
+    if request.META.get("wsgi.input_terminated"):
+        return request.META["wsgi.input"]
+    if request.content_type == "application/json":
+        raise Problem("malformed", "This server cannot read a chunked body. Send `Content-Length`.")
+    return request
 
 
 def _content_length(request: HttpRequest) -> int:
@@ -40,12 +55,6 @@ def _content_length(request: HttpRequest) -> int:
         return int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:
         return 0
-
-
-#: A client that sends one of these expects it to narrow or change a request, even if the endpoint has no such field.
-_MEANINGFUL = ("args", "arguments", "dry_run", "from_step", "function", "kwargs", "payload")
-#: In a URL, these look like filters.
-_FILTERS = ("state", "status", "type")
 
 
 class StrictParser(Parser):
@@ -67,33 +76,80 @@ class StrictParser(Parser):
 
 
 def read_fields(request: HttpRequest) -> dict[str, Any]:
-    """Return the fields of the body as they were sent. If an endpoint takes no body, it need not be a JSON object."""
-    try:
-        body = StrictParser().parse_body(request)
-    except Problem:
-        if any(f'"{name}"'.encode() in request.body for name in _MEANINGFUL):
-            raise
-        return {}
-    return body if isinstance(body, dict) else {}
+    """Return the fields of the body as they were sent, or raise `Problem` if it is neither empty nor a JSON object."""
+    body = request.body.strip() and StrictParser().parse_body(request)
+    if body and not isinstance(body, dict):
+        raise Problem("malformed", "The body must be empty or a JSON object.")
+    return body or {}
 
 
-def reject_misplaced(ignored: Mapping[str, Any], used: BaseModel | None, sent: Mapping[str, Any], place: str) -> None:
-    """Reject input that would be ignored if it contradicts the input that is used, or asks for something more.
+def _stem(name: str) -> str:
+    """Return the same text for spellings such as `task_id`, `taskIds` and `task-ids[]`."""
+    return re.sub(r"[\W_]", "", name.lower()).removesuffix("s")
+
+
+#: The names that mean something to any endpoint or in a search. `declare_names()` adds those of the endpoints.
+_known_names = {*map(_stem, search.FIELDS)}
+#: Matches a switch, and the usual forms of a number, a duration and a time.
+_OPTION_VALUE = re.compile(
+    r"true|false|yes|no|on|off|(?:[-+]|pt?)?(?:\d[\d.:]*+ ?+(?:[smhdw][a-z]*+ ?+)?+)++|\d{4}-\d\d-\d\d.*", re.IGNORECASE
+)
+
+
+def declare_names(names: Iterable[str]) -> None:
+    _known_names.update(map(_stem, names))
+
+
+def reject_misplaced(
+    ignored: Mapping[str, Any],
+    used: BaseModel | None,
+    sent: Mapping[str, Any],
+    place: str,
+    *,
+    path_values: Container[str] = (),
+    has_filters: bool = False,
+) -> None:
+    """Reject input that would be ignored, unless it repeats the input that is used or is only a note.
 
     Args:
         sent: the input that is used, before it was parsed.
+        path_values: the ids and names in the URL's path.
+        has_filters: the endpoint changes all rows that match, so even a note could be meant as a filter.
     """
-    errors, meaningful = {}, (*_MEANINGFUL, *(_FILTERS if place == "URL" else ()))
-    for each in getattr(used, "tasks", [used]):
-        values = {name: sent.get(name, value) for name, value in each or ()}
-        if "backend" in ignored and values.get("backend", "") is None:
-            values["backend"] = scope.backend(None).alias
-        for name, value in ignored.items():
-            asks_for_more = name in meaningful and value and _as_text(value) != "false"
-            if value is not None and (_as_text(value) != _as_text(values[name]) if name in values else asks_for_more):
-                errors[name] = f"not accepted in the {place}"
-    if errors:
-        raise Problem("invalid", f"The endpoint does not accept this input in the {place}.", errors=[*errors.items()])
+    schemas = getattr(used, "tasks", [used])
+    fields = dict(schemas[0] or ())
+
+    def is_harmless(name: str, value: Any) -> bool:
+        if name in fields:
+            return all(_repeats(name, value, sent.get(name, getattr(each, name))) for each in schemas)
+        if _stem(name) == "dryrun":
+            return _as_text(value) in ("false", "0")
+        # An endpoint without `backend` finds its row by id. Clients add `_` to get past caches.
+        if name in ("backend", "reason", "_") or str(value) in path_values:
+            return True
+        return not has_filters and _is_note(name, value)
+
+    lists = ignored.lists() if isinstance(ignored, QueryDict) else ((name, [ignored[name]]) for name in ignored)
+    rejected = (name for name, values in lists if not all(each is None or is_harmless(name, each) for each in values))
+    if names := [*map(plain, islice(rejected, MAX_ERRORS))]:
+        accepted = f"In the {'body' if place == 'URL' else 'URL'}, it takes {', '.join(fields)}."
+        detail = f"The endpoint does not accept {', '.join(names)} in the {place}, so nothing was changed."
+        errors = [(name, f"not accepted in the {place}") for name in names]
+        raise Problem("invalid", f"{detail} {accepted if fields else 'Leave this input out.'}", errors=errors)
+
+
+def _repeats(name: str, value: Any, used: Any) -> bool:
+    return _as_text(value) == _as_text(scope.backend(None).alias if name == "backend" and used is None else used)
+
+
+def _is_note(name: str, value: Any) -> bool:
+    """Return whether input asks for nothing: it is empty, or is free text under a name that has no meaning."""
+    if not value or not isinstance(value, str):
+        return value in ("", [], {})
+    if name == "type" and value.isalpha():  # a word such as "manual", unless a function has that name
+        registry.try_discover()
+        return all(value != path.rpartition(".")[2] for _, _, path in registry.loaded())
+    return _stem(name) not in _known_names and not _OPTION_VALUE.fullmatch(value)
 
 
 def _as_text(value: Any) -> str:

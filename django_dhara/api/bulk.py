@@ -79,7 +79,7 @@ def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     return _serialize_change(_find_change(change_id, get_caller(request))[1])
 
 
-@endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE)
+@endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE, is_repeatable=True)
 def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Continue a bulk change for about half a second.
 

@@ -57,13 +57,13 @@ def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCou
     )
 
 
-@endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE)
+@endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, is_repeatable=True)
 def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Pause a queue. Workers stop claiming its tasks, but tasks that are already running continue."""
     return _set_paused(request, name, query, paused=True)
 
 
-@endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE)
+@endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE, is_repeatable=True)
 def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Resume a queue."""
     return _set_paused(request, name, query, paused=False)

@@ -32,7 +32,7 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
 
-@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL)
+@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, is_repeatable=True)
 def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Cancel all unfinished tasks in a flow."""
     return _change_flow(request, task_id, Flow.cancel)

@@ -49,7 +49,7 @@ def reset_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> Li
     return _apply_change(request, _limit_subject(request, name, query), "reset", overrides.reset)
 
 
-@endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT)
+@endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def pause_limit(
     request: HttpRequest, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
@@ -57,13 +57,13 @@ def pause_limit(
     return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT)
+@endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def resume_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Resume a limit, or one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT)
+@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def pause_function(
     request: HttpRequest, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
@@ -74,7 +74,7 @@ def pause_function(
     return _apply_change(request, _function_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT)
+@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def resume_function(request: HttpRequest, name: str, query: Query[BackendQuery]) -> LimitChanged:
     """Resume a function."""
     return _apply_change(request, _function_subject(request, name, query), "resume", overrides.resume)

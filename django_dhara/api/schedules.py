@@ -57,13 +57,13 @@ _TAG = "schedules"
 _UPCOMING_SLOTS = 5
 
 
-@endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE)
+@endpoint("POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE, is_repeatable=True)
 def pause_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Pause a schedule. It enqueues no tasks until it is resumed."""
     return _change_schedule(request, name, query, "pause")
 
 
-@endpoint("POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE)
+@endpoint("POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE, is_repeatable=True)
 def resume_schedule(request: HttpRequest, name: str, query: Query[BackendQuery]) -> schedule_schemas.ScheduleChanged:
     """Resume a schedule. It continues at its next scheduled time."""
     return _change_schedule(request, name, query, "resume")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from functools import wraps
-from typing import Any, TypeVar
+from functools import partial, wraps
+from typing import Any, TypeVar, get_type_hints
 from uuid import UUID
 
 from django.http import HttpRequest
@@ -16,14 +16,18 @@ from pydantic import BaseModel
 
 from django_dhara import __version__, compat
 from django_dhara.api.access import Requirement
-from django_dhara.api.body import StrictParser, read_fields, reject_misplaced
-from django_dhara.api.schemas import ProblemDocument
+from django_dhara.api.body import StrictParser, declare_names, read_fields, reject_misplaced
+from django_dhara.api.problems import Problem
+from django_dhara.api.schemas import NewTask, NewTasks, Payload, ProblemDocument, Selection
 from django_dhara.api.scope import reject_unknown_parameters
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 #: The error statuses that every endpoint can return.
 COMMON_ERROR_STATUSES = (400, 401, 403, 404, 405, 413, 415, 429, 503)
+#: The headers with which HTTP makes a change depend on a condition.
+_PRECONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_KEY_HEADER = "Idempotency-Key"
 
 
 class Renderer(BaseRenderer):
@@ -67,17 +71,20 @@ def endpoint(
     needs: Requirement,
     answers: Mapping[int, Any] | None = None,
     problems: tuple[int, ...] = (),
+    is_repeatable: bool = False,
 ) -> Callable[[F], F]:
     """Declare an endpoint.
 
     Args:
         answers: the schemas of successful responses, by status. Defaults to 200 with the function's return type.
         problems: error statuses in addition to those in `COMMON_ERROR_STATUSES`.
+        is_repeatable: sending this POST twice has the same effect as sending it once, as with PUT and DELETE.
     """
     errors = dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)
 
     def declare(function: F) -> F:
         compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of the wrapper
+        _declare_input(function)
         successes = answers or {200: compat.signature(function).return_annotation}
         decorated_view: F = api.api_operation(
             [method],
@@ -89,13 +96,23 @@ def endpoint(
             tags=[tag],
             url_name=function.__name__,
             openapi_extra={"security": [{"token": needs.scopes}, {"session": list(needs.permissions)}]},
-        )(_with_input_checks(function))
+        )(_with_input_checks(function, is_repeatable=is_repeatable or method != "POST"))
         return decorated_view
 
     return declare
 
 
-def _with_input_checks(function: Callable[..., Any]) -> Any:
+def _declare_input(function: Callable[..., Any]) -> None:
+    """Record the names that an endpoint takes, so that no other endpoint ignores them."""
+    for name, annotation in get_type_hints(function).items():
+        if name not in ("request", "response", "return"):
+            declare_names(getattr(annotation, "model_fields", [name]))
+
+
+declare_names(Payload.model_fields)  # the endpoints declare a payload as a plain object
+
+
+def _with_input_checks(function: Callable[..., Any], *, is_repeatable: bool) -> Any:
     """Make an endpoint reject unknown filters, and input that it would ignore although it asks for another change."""
 
     @wraps(function)
@@ -104,10 +121,35 @@ def _with_input_checks(function: Callable[..., Any]) -> Any:
         body = next((each for each in arguments.values() if isinstance(each, BaseModel) and each is not query), None)
         if query is not None:
             reject_unknown_parameters(request, type(query))
-        elif request.method != "GET" and request.GET:
-            reject_misplaced(request.GET.dict(), body, read_fields(request), "URL")
-        if body is None and request.method != "GET":
-            reject_misplaced(read_fields(request), query, request.GET.dict(), "body")
+        if request.method != "GET":
+            path_values = [str(each) for each in arguments.values() if isinstance(each, str | UUID)]
+            reject = partial(reject_misplaced, path_values=path_values, has_filters=isinstance(body, Selection))
+            if query is None and request.GET:
+                reject(request.GET, body, read_fields(request), "URL")
+            if body is None:
+                reject(read_fields(request), query, request.GET.dict(), "body")
+            _reject_preconditions(request)
+            if not is_repeatable and (key := request.headers.get(_KEY_HEADER)):
+                _apply_idempotency_key(key, body)
         return function(request, **arguments)
 
     return view
+
+
+def _reject_preconditions(request: HttpRequest) -> None:
+    for header in _PRECONDITIONS:
+        if request.headers.get(header):
+            raise Problem("invalid", f"A change cannot depend on {header}. Leave the header out.", field=header)
+
+
+def _apply_idempotency_key(header: str, body: BaseModel | None) -> None:
+    """Make the header the key of a new task. Reject it if the request could take effect twice."""
+    key = header[1:-1] if header[0] == header[-1] == '"' else header
+    if isinstance(body, NewTask):
+        if body.idempotency_key not in (None, key):
+            raise Problem("invalid", "The header differs from `idempotency_key`. Send only one.", field=_KEY_HEADER)
+        body.idempotency_key = key
+    elif not (isinstance(body, NewTasks) and all(task.idempotency_key for task in body.tasks)):
+        remedy = "Give each task an `idempotency_key`." if isinstance(body, NewTasks) else "Leave the header out."
+        detail = f"This endpoint cannot recognize a repeated request by its {_KEY_HEADER}. {remedy}"
+        raise Problem("invalid", detail, field=_KEY_HEADER)

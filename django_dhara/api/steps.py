@@ -78,7 +78,7 @@ def _serialize_step(
     )
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/skip-sleep", tag=_TAG, needs=SKIP_SLEEP, problems=(409,))
+@endpoint("POST", "/tasks/{uuid:task_id}/skip-sleep", tag=_TAG, needs=SKIP_SLEEP, problems=(409,), is_repeatable=True)
 def skip_sleep(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> step_schemas.Skipped:
     """End a sleep of a task, so that the task continues as soon as possible."""
     _change_at_step("skip_sleep", task_id, item.name, get_caller(request), "The task is not in a sleep with this name.")
@@ -111,7 +111,7 @@ def _change_at_step(verb: Verb, task_id: UUID, name: str, caller: Caller, refusa
     return warnings
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/messages", tag=_TAG, needs=SEND)
+@endpoint("POST", "/tasks/{uuid:task_id}/messages", tag=_TAG, needs=SEND, is_repeatable=True)
 def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMessage) -> step_schemas.Sent:
     """Send a message to a task.
 
@@ -122,7 +122,7 @@ def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMess
     return _send(tasks.find_task_database(task_id, caller), task_id, item, caller, tasks.task_not_found(task_id))
 
 
-@endpoint("POST", "/messages", tag=_TAG, needs=SEND)
+@endpoint("POST", "/messages", tag=_TAG, needs=SEND, is_repeatable=True)
 def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage) -> step_schemas.Sent:
     """Send a message to the task that has a function and an idempotency key.
 

@@ -45,7 +45,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
 
     If the function already has a task with this idempotency key and payload, that task is returned with status 200. A
     caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique or
-    corrected task.
+    corrected task. The key can also be sent in the header `Idempotency-Key`.
     """
     caller = get_caller(request)
     result = enqueue.enqueue(item, caller)
