@@ -32,7 +32,7 @@ def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_sc
     if is_schedule:
         request = copy(request)
         vars(request)["dhara_is_permitted"] = True
-    return all(page.may_run(request, task) for page in _task_pages(site) if hasattr(page, "may_run"))
+    return all(page.may_run(request, task) for page in model_admins(Row, site) if hasattr(page, "may_run"))
 
 
 def follower_names() -> set[str]:
@@ -45,8 +45,9 @@ def is_permitted(request: HttpRequest) -> bool:
     return hasattr(request, "dhara_is_permitted")
 
 
-def _task_pages(site: Any) -> list[Any]:
+def model_admins(model: Any, site: Any) -> list[Any]:
+    """Return the model's admin on this site or, if it has none there, on all sites."""
     from django.contrib.admin.sites import all_sites
 
-    sites = [site] if site is not None and site.is_registered(Row) else all_sites
-    return [each.get_model_admin(Row) for each in sites if each.is_registered(Row)]
+    sites = [site] if site is not None and site.is_registered(model) else all_sites
+    return [each.get_model_admin(model) for each in sites if each.is_registered(model)]

@@ -11,7 +11,7 @@ from django.utils import translation
 
 from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.api import decision, enqueue, schemas, scope
-from django_dhara.api.access import CORRECT, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CORRECT, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import find_task_database, log_changes, task_not_found
@@ -27,9 +27,9 @@ def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArg
     """Correct the arguments of a DEAD or CANCELED task, and retry it.
 
     Unlike a new task, it keeps its id, steps, messages, idempotency key and place in its flow. The function must be
-    among the `ADMIN_FUNCTIONS`.
+    among the `ADMIN_FUNCTIONS`. With `from_step`, a user also needs `revive_task`.
     """
-    caller = get_caller(request)
+    caller = get_caller(request) if item.from_step is None else RETRY(request)
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias), translation.override("en"):
         locked = _lock(alias, task_id, item)
@@ -39,7 +39,7 @@ def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArg
             warnings = [] if item.from_step is None else later_step_warnings(alias, task_id, item.from_step)
         except ValueError as error:
             raise Problem("invalid", str(error), field="from_step") from None
-        _correct(locked, item, caller)
+        _correct(request, locked, item, caller)
         warnings += retry_warnings(alias, [task_id], caller)
     if count := locked.stored.unmatched:
         warnings.append(f"Arguments that the function no longer takes were removed: {count}.")
@@ -66,16 +66,18 @@ def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
         enqueue.check_keys(task, caller, "arguments")
 
 
-def _correct(locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
+def _correct(request: HttpRequest, locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
     stored = locked.stored
     given = {name: value for name, value in item.arguments.items() if not stored.is_as_shown(name, value)}
     try:
         stored.check_names(given)
         changes = {name: stored.convert(name, value) for name, value in given.items()}
+        for name, value in changes.items():
+            decision.require_rows(request, value, stored, f"arguments.{name}")
         correct(locked, changes, by=caller.name, is_input=True, from_step=item.from_step)
     except InvalidEdit as error:
         raise Problem("invalid", error.detail, field=f"arguments.{error.parameter}".rstrip(".")) from None
-    except Error:
+    except (Error, Problem):
         raise
     except Exception as error:  # noqa: BLE001 - routers, and the keys of limits, are user code
         detail = stored.describe_error(

@@ -13,11 +13,15 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
+from django.core.exceptions import ValidationError
 from django.http import HttpRequest
+from django.utils import translation
 
 from django_dhara import models
+from django_dhara.access.chosen_rows import Chooser, check_rows
 from django_dhara.access.starts import follower_names, may_start
-from django_dhara.api.access import Caller
+from django_dhara.access.stored_call import StoredCall
+from django_dhara.api.access import Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.database.sql import chunks
 from django_dhara.operate.fleet import serves_queue
@@ -59,6 +63,16 @@ def require_function(request: HttpRequest, caller: Caller, task: Any, *, is_sche
         if task.module_path in follower_names():
             raise Problem("forbidden", f"{task.module_path} follows another task, and cannot be run by hand.")
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
+
+
+def require_rows(request: HttpRequest, value: Any, stored: StoredCall | None, field: str) -> None:
+    """Raise `Problem` unless the admin would let a user choose the model instances in this value."""
+    if get_caller(request).is_user:
+        try:
+            with translation.override("en"):
+                check_rows(value, Chooser(request), stored)
+        except ValidationError as error:
+            raise Problem("invalid", error.messages[0], field=field) from None
 
 
 def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], error: Problem) -> None:

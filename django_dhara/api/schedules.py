@@ -22,6 +22,7 @@ from ninja import Query
 from django_dhara import models, search
 from django_dhara.access import redaction
 from django_dhara.access.columns import displayed_text
+from django_dhara.access.stored_call import StoredCall
 from django_dhara.api import decision, enqueue, filters, schedule_input, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
     ENQUEUE,
@@ -136,6 +137,8 @@ def set_schedule(
     with scope.time_limited_transaction(backend.settings.database):
         current = _lock_current_call(name, item, backend, caller)
         definition = schedule_input.build(name, item, caller, current, backend.alias)
+        if not caller.has_access(ENQUEUE):
+            _check_rows(request, task, definition, current)
         while not _try_write_schedule(definition, backend, caller):
             continue
         response = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
@@ -259,6 +262,19 @@ def _lock_current_call(
         return None
     _check_owner(row, backend, caller)
     return schedule_input.CurrentCall(row.function, row.stored, row.payload_text)
+
+
+def _check_rows(
+    request: HttpRequest, task: Task, definition: Definition, current: schedule_input.CurrentCall | None
+) -> None:
+    stored = None
+    if current and current.function in registry.names_of(task):
+        if current.stored == definition.payload:
+            return
+        with suppress(PayloadError):  # invalid arguments have no rows to keep
+            stored = StoredCall(task, current.function, current.stored)
+    new = StoredCall(task, task.module_path, definition.payload)
+    decision.require_rows(request, [*map(new.restore, new.arguments)], stored, "payload")
 
 
 def _try_write_schedule(definition: Definition, backend: DharaBackend, caller: Caller) -> bool:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from inspect import Parameter
 from types import NoneType
 from typing import Any
@@ -16,6 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.access import redaction
+from django_dhara.access.chosen_rows import Chooser, check_rows
 from django_dhara.access.stored_call import (
     OMITTED,
     InvalidEdit,
@@ -48,12 +50,18 @@ class ArgumentField(forms.CharField):
 
     Args:
         stored: the argument that is being edited, if any. Unless the user changes it, it is kept exactly as it is.
+        check: checks the model instances in a new value.
     """
 
     def __init__(
-        self, parameter: Parameter, annotation: Annotation, stored: StoredArgument | None, description: str
+        self,
+        parameter: Parameter,
+        annotation: Annotation,
+        stored: StoredArgument | None,
+        description: str,
+        check: Callable[[Any], None] = check_rows,
     ) -> None:
-        self.parameter, self.stored, self.declared = parameter, stored, annotation
+        self.parameter, self.stored, self.declared, self._check = parameter, stored, annotation, check
         self.annotation = self._effective_annotation()
         self.input = inputs.choose_input(parameter, self.annotation)
         is_hidden = bool(stored and stored.is_hidden)
@@ -184,7 +192,7 @@ class ArgumentField(forms.CharField):
         converted, previous = convert_argument(value, self.parameter, self.annotation, self.stored), None
         with suppress(InvalidEdit):  # the stored value no longer fits
             previous = self.stored and self.stored.restore(self.parameter, self.declared)
-        return complete(converted, previous)
+        return complete(converted, previous, self._check)
 
 
 def _with_newlines(text: str) -> str:
@@ -209,11 +217,14 @@ class ArgumentsForm(forms.Form):
 
     Args:
         stored: the call that is being edited, if any.
+        chooser: the user, who can choose only the rows that the admin shows them.
     """
 
     prefix = "argument"
 
-    def __init__(self, task: Any, data: Any = None, stored: StoredCall | None = None) -> None:
+    def __init__(
+        self, task: Any, data: Any = None, stored: StoredCall | None = None, chooser: Chooser | None = None
+    ) -> None:
         super().__init__(data)
         self.task, self.stored, self.function_docstring = task, stored, describe(task)
         annotations = annotations_of(task)
@@ -223,6 +234,7 @@ class ArgumentsForm(forms.Form):
                 annotations.of_parameter(parameter.name),
                 stored.arguments.get(parameter.name) if stored else None,
                 self.function_docstring.parameters[parameter.name],
+                partial(check_rows, chooser=chooser, stored=stored),
             )
             for parameter in parameters.parameters_of(task)
         }

@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
 from django_dhara.access import steps
+from django_dhara.access.chosen_rows import Chooser
 from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.readonly import TIMEOUT_SECONDS
@@ -72,7 +73,8 @@ class CorrectAdmin(RunAdmin):
             return self._refuse(request, row)
         stored = read_arguments(task, row, keeps_results=True)
         failures, may_forget = stored_failures(row.database, row.pk), has_action_permission(request, RETRY_FROM)
-        form, failure_form = ArgumentsForm(task, data, stored), FailureForm(data, failures if may_forget else ())
+        form = ArgumentsForm(task, data, stored, Chooser(request, self.admin_site))
+        failure_form = FailureForm(data, failures if may_forget else ())
         is_valid = form.is_valid() and failure_form.is_valid()
         if is_valid and (response := self._correct(request, row, form, failure_form.cleaned_data["from_step"])):
             return response

@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
 from django_dhara import enqueue_many
+from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.starts import is_permitted, may_start
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import databases
@@ -147,7 +148,8 @@ class RunAdmin(ReadOnlyAdmin):
         stored: StoredCall | None = None,
     ) -> HttpResponse:
         data = request.POST if request.method == "POST" else None
-        arguments, options = ArgumentsForm(task, data, stored), RunOptionsForm(task, data, row)
+        arguments = ArgumentsForm(task, data, stored, Chooser(request, self.admin_site))
+        options = RunOptionsForm(task, data, row)
         configured = options.build_task()
         call = arguments.bind(_with_submission_key(configured or task, request))
         if call and configured and (response := self._enqueue_by_hand(request, call, arguments, row)):

@@ -15,6 +15,7 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
 from django_dhara.access import starts
+from django_dhara.access.chosen_rows import Chooser
 from django_dhara.admin import audit, databases
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.readonly import DetailAdmin
@@ -73,7 +74,8 @@ class EditingAdmin(DetailAdmin):
 
     def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
         may_start = partial(starts.may_start, request, site=self.admin_site, is_schedule=True)
-        form = ScheduleForm(request.POST if request.method == "POST" else None, row=row, may_start=may_start)
+        data = request.POST if request.method == "POST" else None
+        form = ScheduleForm(data, row=row, may_start=may_start, chooser=Chooser(request, self.admin_site))
         if form.is_bound and form.is_valid() and "preview" not in request.POST:
             try:
                 schedule = save(request.user, form)

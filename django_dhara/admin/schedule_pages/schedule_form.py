@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import starts
+from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
@@ -186,8 +187,9 @@ class ScheduleForm(TaskOptionsForm):
         *,
         row: Any = None,
         may_start: Callable[[Any], bool] = lambda task: starts.may_start(None, task),
+        chooser: Chooser | None = None,
     ) -> None:
-        self.row, self._may_start = row, may_start
+        self.row, self._may_start, self._chooser = row, may_start, chooser
         #: If the input is valid, `clean()` sets `when` (the recurrence) and `definition` (the complete schedule).
         self.when: Recurrence | None = None
         self.definition: Definition | None = None
@@ -220,7 +222,7 @@ class ScheduleForm(TaskOptionsForm):
         # reveal them.
         stored = self._stored_call() if self._is_same_function() else None
         is_filled_in = self.is_bound and self.data.get("arguments_of") == self.task.module_path
-        return ArgumentsForm(self.task, self.data if is_filled_in else None, stored)
+        return ArgumentsForm(self.task, self.data if is_filled_in else None, stored, self._chooser)
 
     def _stored_call(self) -> StoredCall | None:
         try:
