@@ -2,6 +2,7 @@
 
 incidents.py  decides when a problem is announced, and when it has ended
 watch.py      checks a database for problems, and stores the messages about them
+evidence.py   finds the error behind a problem, and how the problem has ended
 outbox.py     delivers the stored messages, and retries them
 direct.py     an unhealthy worker's alert about itself, if it cannot be stored
 channels.py   sends a message as a signal, by mail or to a webhook

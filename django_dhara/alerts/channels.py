@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from functools import partial
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.mail import EmailMessage
@@ -50,10 +52,21 @@ def send_to_webhook(alert: Alert) -> None:
     """Slack and Mattermost show `text`, and ignore the other keys."""
     lists = {"began": [*map(_describe, alert.began)], "ended": [*map(_describe, alert.ended)]}
     body = {"text": wording.build_chat_text(alert), **alert._asdict(), **lists}
-    web.request(project.read_with_fallbacks().alert_webhook_url, json.dumps(body).encode())
+    url = project.read_with_fallbacks().alert_webhook_url
+    web.request(url, json.dumps(body | _keys_for_service(urlsplit(url).path.rstrip("/"), alert)).encode())
+
+
+def _keys_for_service(path: str, alert: Alert) -> dict[str, object]:
+    """Return the keys that Discord or a workflow of Teams needs. Their hosts vary, but their paths do not."""
+    if re.search(r"/api(/v\d+)?/webhooks/\d+/[^/]+$", path):
+        return {"content": wording.build_chat_text(alert, "[{label}](<{url}>)"), "allowed_mentions": {"parse": []}}
+    if re.search(r"/workflows/[^/]+/triggers/[^/]+/paths/invoke$", path):
+        card = {"contentType": "application/vnd.microsoft.card.adaptive", "content": wording.build_card(alert)}
+        return {"type": "message", "attachments": [card]}
+    return {}
 
 
 def _describe(incident: Incident) -> dict[str, object]:
     fields = incident.to_json()
-    del fields["sentence"]
-    return fields | {"message": incident.message}
+    del fields["sentence"], fields["ending"]
+    return fields | {"message": incident.message, "resolution": incident.resolution}

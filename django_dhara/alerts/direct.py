@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 
 from django.utils import timezone
+from django.utils.translation import gettext as _
 
 from django_dhara.alerts import channels, wording
 from django_dhara.alerts.incidents import Alert, Incident
@@ -31,8 +32,12 @@ class DirectAlert:
             }
 
     def clear(self) -> None:
+        ending = _("Worker %s can run tasks again.") % isolate_name(self._worker)
         for name in self._told_channels:
-            _send(name, Alert(self._database, [], [replace(self._build_incident(), ended_at=timezone.now())]))
+            _send(
+                name,
+                Alert(self._database, [], [replace(self._build_incident(), ended_at=timezone.now(), ending=ending)]),
+            )
 
     def _build_incident(self) -> Incident:
         item = describe_unhealthy([isolate_name(self._worker)])

@@ -39,6 +39,17 @@ class Incident:
     began_at: datetime
     #: When the problem was first found to be gone. None while it lasts.
     ended_at: datetime | None = None
+    #: When the problem began, if the database shows that. This can be long before a check saw it.
+    since: datetime | None = None
+    #: The path of the latest error's class, if the problem is about errors. It is empty in an all-clear.
+    error_class: str = ""
+    #: How the problem has ended, with marked names.
+    ending: str = ""
+
+    @property
+    def resolution(self) -> str:
+        """How the problem has ended, as plain text."""
+        return strip_isolates(self.ending)
 
     @property
     def message(self) -> str:
@@ -51,11 +62,11 @@ class Incident:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Incident:
         values = {field.name: stored[field.name] for field in fields(cls) if field.name in stored}
-        values |= {name: datetime.fromisoformat(stored[name]) for name in _TIMES if stored[name]}
+        values |= {name: datetime.fromisoformat(stored[name]) for name in _TIMES if stored.get(name)}
         return cls(**values)
 
 
-_TIMES = ("began_at", "ended_at")
+_TIMES = ("began_at", "ended_at", "since")
 
 
 class Alert(NamedTuple):
@@ -89,6 +100,10 @@ class Tracker:
         lists = zip(_LISTS, (self._suspected, self._announced), strict=True)
         return {name: [incident.to_json() for incident in incidents.values()] for name, incidents in lists}
 
+    @property
+    def announced(self) -> list[Incident]:
+        return list(self._announced.values())
+
     def see(self, problems: Iterable[Incident], may_last: Callable[[Incident], bool]) -> None:
         """Record the problems that exist now.
 
@@ -99,7 +114,7 @@ class Tracker:
         for incidents in (self._suspected, self._announced):
             for key, known in incidents.items():
                 if problem := current.pop(key, None):
-                    incidents[key] = replace(problem, began_at=known.began_at)
+                    incidents[key] = replace(problem, began_at=known.began_at, since=known.since or problem.since)
                 elif may_last(known):
                     self._unknown.add(key)
                 elif known.ended_at is None:

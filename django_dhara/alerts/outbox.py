@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from datetime import timedelta
+from hashlib import sha256
 from typing import Any
 
+import psycopg
 from django.db import connections, transaction
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 
-from django_dhara.alerts import channels
+from django_dhara.alerts import channels, web
 from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.database import sql
 from django_dhara.models import AlertMessage
@@ -22,6 +24,8 @@ MAX_PAUSE_SECONDS = 600
 LEASE = timedelta(minutes=3)
 #: A message that could not be delivered for this long is dropped.
 MAX_AGE = timedelta(days=1)
+#: The least time between two requests of a heartbeat URL. healthchecks.io takes at most five a minute.
+HEARTBEAT_GAP_SECONDS = 15.0
 
 #: If two checks overlap, only the first to finish counts.
 _ADD = """/* dhara:alert_add */
@@ -43,7 +47,7 @@ def add(alert: Alert, state: dict[str, Any], previous: dict[str, Any]) -> None:
 
 def find_due_channels(database: str) -> set[str]:
     """Drop the messages that are too old, and return the channels for which a message is due."""
-    messages = AlertMessage.objects.using(database)
+    messages = AlertMessage.objects.using(database).exclude(channel="heartbeat")
     if count := messages.filter(created_at__lt=Now() - MAX_AGE).delete()[0]:
         log_lines.ALERT_DROPPED.log(count=count)
     return set(messages.filter(due_at__lte=Now()).values_list("channel", flat=True))
@@ -62,7 +66,7 @@ def deliver(database: str, channel: str, first_pause: float) -> None:
         if not (row.filter(is_free).update(lease_until=Now() + LEASE) and (message := row.first())):
             return  # another process is working on this channel
         connections[database].close()  # the receiver may take long
-        if _send(database, channel, message.content):
+        if (error := _send(database, channel, message.content)) is None:
             with transaction.atomic(using=database):
                 refused = [each for each in refused if _remove_outdated(messages, each, message)]
                 row.delete()
@@ -71,6 +75,11 @@ def deliver(database: str, channel: str, first_pause: float) -> None:
             pause = timedelta(seconds=min(first_pause * 2 ** min(message.failures, 20), MAX_PAUSE_SECONDS))
             still_ours = row.filter(lease_until=message.lease_until)
             still_ours.update(failures=F("failures") + 1, due_at=Now() + pause, lease_until=None)
+            if isinstance(error, web.Refused) and error.retry_after:
+                # A lease on the oldest message holds back the whole channel, in every process.
+                until = Now() + timedelta(seconds=error.retry_after)
+                messages.filter(is_free, id__lte=id_).update(lease_until=until)
+                return
 
 
 def _remove_outdated(messages: QuerySet[AlertMessage], earlier: AlertMessage, sent: AlertMessage) -> bool:
@@ -84,12 +93,32 @@ def _remove_outdated(messages: QuerySet[AlertMessage], earlier: AlertMessage, se
     return is_needed
 
 
-def _send(database: str, channel: str, content: dict[str, Any]) -> bool:
+def _send(database: str, channel: str, content: dict[str, Any]) -> Exception | None:
     try:
         began, ended = ([*map(Incident.from_json, content[name])] for name in ("began", "ended"))
         channels.enabled()[channel](Alert(database, began, ended))
     except Exception as error:  # noqa: BLE001 - receivers and email backends can raise anything
         log_lines.ALERT_FAILED.log_throttled(channel, channel=channel, reason=channels.describe_error(error))
-        return False
+        return error
     log_lines.ALERT_SENT.log(channel=channel, began=len(began), ended=len(ended))
-    return True
+    return None
+
+
+# Each heartbeat URL has one row, which says when it may be requested again. Its id is negative, unlike a message's.
+_HEARTBEAT_TURN = """/* dhara:heartbeat_turn */
+INSERT INTO dhara_alert AS turn (id, channel, content, due_at)
+SELECT %(id)s, 'heartbeat', '{}', statement_timestamp() + make_interval(secs => %(pause)s)
+WHERE NOT EXISTS (SELECT FROM dhara_alert WHERE id = %(id)s AND due_at > statement_timestamp())
+ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at, created_at = excluded.created_at
+WHERE turn.due_at <= statement_timestamp()
+RETURNING true
+"""
+
+
+def take_heartbeat_turn(execute: sql.Execute, url: str) -> bool:
+    """Return whether this process may request the URL now, because no other one has just done so."""
+    id_ = -1 - int.from_bytes(sha256(url.encode()).digest()[:7])
+    try:
+        return bool(execute(_HEARTBEAT_TURN, {"id": id_, "pause": HEARTBEAT_GAP_SECONDS}))
+    except psycopg.errors.UndefinedTable:  # heartbeats also work on tables that are older than alerts
+        return True

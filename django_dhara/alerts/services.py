@@ -127,12 +127,15 @@ class Heartbeat(_ThreadedService):
 
     def __init__(self, url: str, *, is_burst: bool, is_healthy: Callable[[], bool] = lambda: True) -> None:
         super().__init__()
-        self._url, self._is_healthy = url, is_healthy
+        self._url, self._is_healthy, self._is_burst = url, is_healthy, is_burst
         self.due_at = 0.0 if is_burst else monotonic() + FIRST_HEARTBEAT_SECONDS
 
     def tick(self, execute: Execute) -> None:
         if not self._is_healthy():
             self.due_at = monotonic() + FIRST_HEARTBEAT_SECONDS
+            return
+        self.due_at = monotonic() + outbox.HEARTBEAT_GAP_SECONDS  # the other worker's request may fail
+        if not (self._is_burst or outbox.take_heartbeat_turn(execute, self._url)):
             return
         self.due_at = monotonic() + HEARTBEAT_SECONDS
         self._start("heartbeat", partial(web.request, self._url))

@@ -7,31 +7,48 @@ restart. No lock is held during a check, so a frozen worker cannot stop the othe
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import get_args
+from typing import TypeVar, get_args
+
+from django.utils.translation import gettext as _
 
 from django_dhara import stats
-from django_dhara.alerts import outbox, wording
+from django_dhara.alerts import evidence, outbox, wording
 from django_dhara.alerts.incidents import LEVELS, Alert, Incident, Tracker
 from django_dhara.conf import project
+from django_dhara.database import sql
 from django_dhara.database.sql import Execute
+from django_dhara.humanize import isolate_name
 from django_dhara.models import AlertState
+from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.held_problems import Reason
 from django_dhara.stats.problems import find_each_problem
 from django_dhara.telemetry import log_lines
 
+_Result = TypeVar("_Result")
+
 _LEVELS = dict(zip(("harm", "warning", "notice"), LEVELS, strict=True))
 #: Kinds that continue another kind's incident.
 _CONTINUES = {"lost": "late", "unserved": "behind", "pause_forgotten": "limit_paused"}
+_PAUSES = ("limit_paused", "pause_forgotten")
+#: The overview leaves a problem out if it lists one of these wider problems.
+_HIDDEN_BY = {
+    "behind": ("no_workers",),
+    "unserved": ("no_workers",),
+    "limit_unknown": ("held_unserved",),
+    "line_behind": ("held_unserved", "limit_unknown"),
+    "keys_paused": _PAUSES,
+}
 #: The kinds of problems that cannot be seen if a section of the overview took too long to read.
 _NEEDED_FOR = {
     "past": ("failing",),
     "lately": ("failing",),
     "standing": ("suspects",),
     "waiting": ("no_workers", "unserved", "behind", "paused", "retries", *get_args(Reason)),
-    "workers": ("no_workers", "unserved", "late", "lost", "unhealthy", "schedule_late", "held_unserved"),
+    "workers": ("no_workers", "unserved", "behind", "late", "lost", "unhealthy", "schedule_late", "held_unserved"),
     "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "schedule_missed", "unheard"),
     "limits": get_args(Reason),
     "died": ("dead",),
@@ -63,16 +80,67 @@ def check(database: str) -> None:
     settings, overview = project.read_with_fallbacks(), stats.overview(database, None, stats.RANGES["1h"])
     if overview.slow:
         log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts=", ".join(overview.slow))
-    problems = list(_find_problems(database, overview, turn, settings.alert_level))
     tracker = Tracker(state, turn, after=settings.alert_after_seconds, clear=settings.alert_clear_seconds)
-    tracker.see(problems, partial(_may_last, overview))
-    alert = Alert(database, tracker.take_began(), tracker.take_ended())
+    problems = {each.key: each for each in _find_problems(database, overview, turn)}
+    problems |= {each.key: each for each in _review_failures(database, overview, problems, tracker.announced)}
+    levels = LEVELS[: LEVELS.index(settings.alert_level) + 1]
+    tracker.see([each for each in problems.values() if each.level in levels], partial(_may_last, overview, problems))
+    began = [
+        replace(each, error_class=_read(database, partial(evidence.find_error_class, database, each)) or "")
+        for each in tracker.take_began()
+    ]
+    ended = [_with_ending(database, overview, each, problems.get(each.key)) for each in tracker.take_ended()]
+    alert = Alert(database, began, ended)
     if state | tracker.state != state:
         # The time makes each state unique, so a check that was frozen during a whole incident cannot save its result.
         outbox.add(alert, tracker.state | {"changed_at": turn.isoformat()}, state)
 
 
-def _may_last(overview: stats.Overview, incident: Incident) -> bool:
+def _read(database: str, read: Callable[[], _Result]) -> _Result | None:
+    """Return None if the query takes too long, because a missing detail must not hold up an alert."""
+    try:
+        with sql.time_limit(database, LIMIT_SECONDS, jit="off"):
+            return read()
+    except sql.TooSlow:
+        log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts="details")
+        return None
+
+
+def _review_failures(
+    database: str, overview: stats.Overview, problems: dict[str, Incident], announced: list[Incident]
+) -> Iterator[Incident]:
+    """Yield the failing functions that the overview misjudges, because its sums hide which runs came last."""
+    listed, known = ([each for each in group if each.kind == "failing"] for group in (problems.values(), announced))
+    if not ((listed or known) and overview.facts and overview.facts.lately):
+        return
+    runs = _read(database, partial(evidence.read_runs, database, {each.function for each in listed + known}))
+    if runs is None:
+        yield from (replace(each, ended_at=None) for each in known)
+        return
+    recent = overview.facts.lately.functions
+    for each in listed:
+        if each.function not in recent and evidence.works_again(runs[each.function]):
+            yield replace(each, level="note")
+    for each in known:
+        minutes = runs[each.function]
+        is_listed = each.key in problems and problems[each.key].level != "note"
+        if not (is_listed or evidence.works_again(minutes)) and (
+            minutes or evidence.awaits_retry(database, each.function)
+        ):
+            yield replace(each, ended_at=None)
+
+
+def _with_ending(database: str, overview: stats.Overview, incident: Incident, rest: Incident | None) -> Incident:
+    """Add how a problem has ended. `rest` is the same problem, if it goes on below `ALERT_LEVEL`."""
+    if rest and (rest.kind, rest.level) != ("failing", "note"):
+        return replace(incident, ending=_("The problem is less severe now. %s") % rest.sentence)
+    ending = _read(database, partial(evidence.describe_end, evidence.Ended(database, overview, incident))) or ""
+    if ending and incident.backend not in ("", "default"):
+        ending += " " + _("The backend is %s.") % isolate_name(incident.backend)
+    return replace(incident, ending=ending)
+
+
+def _may_last(overview: stats.Overview, problems: dict[str, Incident], incident: Incident) -> bool:
     """Return whether a problem that the overview does not list may still exist."""
     facts = overview.facts
     if facts is None or any(incident.kind in _NEEDED_FOR[section] for section in overview.slow):
@@ -81,30 +149,29 @@ def _may_last(overview: stats.Overview, incident: Incident) -> bool:
         return sum(group.number for group in facts.died or ()) >= stats.DEPTH_LIMIT
     if incident.kind == "warned":
         return any(group.is_capped and group.kind == json.loads(incident.key)[-1] for group in facts.warned or ())
-    if incident.kind == "failing":  # a function that seldom runs has too few failures to be listed
-        tallies = (
-            [each for (_, name), each in facts.past.pairs.items() if name == incident.function] if facts.past else []
-        )
-        return bool(sum(each.failed for each in tallies)) and not sum(each.completed for each in tallies)
-    # A backend without workers has one item instead of one for each queue.
-    return incident.kind in ("behind", "unserved") and any(
-        (item.kind, item.backend) == ("no_workers", incident.backend) for item in overview.attention
+    return any(
+        each.kind in _HIDDEN_BY.get(incident.kind, ())
+        and each.backend == incident.backend
+        and each.queue in ("", incident.queue)
+        and each.function in ("", incident.function)
+        and (each.kind not in _PAUSES or json.loads(each.key)[-1] == json.loads(incident.key)[-1])
+        for each in problems.values()
     )
 
 
-def _find_problems(database: str, overview: stats.Overview, now: datetime, min_level: str) -> Iterator[Incident]:
+def _find_problems(database: str, overview: stats.Overview, now: datetime) -> Iterator[Incident]:
     for item in find_each_problem(overview.facts) if overview.facts else ():
-        if LEVELS.index(_LEVELS[item.level]) <= LEVELS.index(min_level):
-            key = [_CONTINUES.get(item.kind, item.kind), item.backend, item.queue, item.function, item.subject]
-            yield Incident(
-                key=json.dumps(key),
-                kind=item.kind,
-                level=_LEVELS[item.level],
-                sentence=item.sentence,
-                remedy=wording.REMEDIES[item.kind](),
-                url=wording.find_url(database, item),
-                backend=item.backend,
-                queue=item.queue,
-                function=item.function,
-                began_at=now,
-            )
+        key = [_CONTINUES.get(item.kind, item.kind), item.backend, item.queue, item.function, item.subject]
+        yield Incident(
+            key=json.dumps(key),
+            kind=item.kind,
+            level=_LEVELS[item.level],
+            sentence=item.sentence,
+            remedy=wording.REMEDIES[item.kind](),
+            url=wording.find_url(database, item),
+            backend=item.backend,
+            queue=item.queue,
+            function=item.function,
+            began_at=now,
+            since=item.since,
+        )

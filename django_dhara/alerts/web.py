@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
+from contextvars import Context
+from http.client import HTTPException
+from time import time
 from typing import Any
 from urllib.error import HTTPError
-from urllib.parse import quote, unquote_to_bytes, urlsplit
+from urllib.parse import quote, unquote, unquote_to_bytes, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
+from django.utils.http import parse_http_date_safe
+
 from django_dhara import __version__
+from django_dhara.humanize import escape_invisible
 
 TIMEOUT_SECONDS = 10
+#: The number of characters of a refusal that an error quotes.
+MAX_REASON_LENGTH = 300
+#: A longer `Retry-After` is shortened to this, so that a mistaken one cannot silence the alerts.
+MAX_RETRY_AFTER_SECONDS = 3600.0
+
+
+class Refused(OSError):
+    """The status of the response is not 2xx. `retry_after` is the number of seconds that it asks to wait, or 0."""
+
+    def __init__(self, message: str, retry_after: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -34,8 +53,29 @@ def request(url: str, body: bytes | None = None) -> None:
         headers["Content-Type"] = "application/json"
     path, query = (quote(part, safe="%/:=&?+@,;") for part in (parts.path, parts.query))
     address = parts._replace(netloc=host, path=path, query=query).geturl()
+    prepared = Request(address, body, headers)  # noqa: S310 - the settings allow only HTTP
     try:
-        build_opener(_NoRedirects).open(Request(address, body, headers), timeout=TIMEOUT_SECONDS).close()  # noqa: S310 - the settings allow only HTTP
+        # Sentry records each URL in the current context, and sends it with the next error. This context is discarded.
+        Context().run(build_opener(_NoRedirects).open, prepared, timeout=TIMEOUT_SECONDS).close()
     except HTTPError as error:
-        error.close()
-        raise OSError(f"{host} answered with status {error.code}") from None
+        with error:
+            reason = _read_reason(error, [path, query, credentials, headers.get("Authorization", "")])
+        message = f"{host} answered with status {error.code}" + (reason and f": {reason}")
+        raise Refused(message, _parse_retry_after(error.headers.get("Retry-After", "").strip())) from None
+
+
+def _read_reason(response: HTTPError, secrets: list[str]) -> str:
+    """Return the start of the body as one line. An error page may repeat the URL, so its parts are removed."""
+    try:
+        text = unquote(response.read(20_000).decode(errors="replace"))
+    except (OSError, HTTPException) as error:
+        return f"its body could not be read ({type(error).__name__})"
+    words = {word for secret in secrets for word in re.split(r"[/&=: ]", unquote(secret)) if word}
+    for word in sorted(words, key=len, reverse=True):
+        text = re.sub(re.escape(word) if len(word) > 8 else rf"(?<!\w){re.escape(word)}(?!\w)", "…", text)
+    return escape_invisible(" ".join(text.split())[:MAX_REASON_LENGTH])
+
+
+def _parse_retry_after(value: str) -> float:
+    seconds = float(value) if re.fullmatch(r"\d+(\.\d+)?", value) else (parse_http_date_safe(value) or 0) - time()
+    return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)

@@ -1,19 +1,21 @@
 """The text of an alert, in the language of `LANGUAGE_CODE`.
 
-An alert names functions, queues, schedules, limits and workers, and quotes the reason for a pause. It never contains
-arguments, limit keys or errors, so there is nothing for `REDACT` to hide.
+An alert names functions, queues, schedules, limits, workers and error classes, and quotes the reason for a pause. It
+never contains arguments, limit keys or error messages, so there is nothing for `REDACT` to hide.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from django.apps import apps
 from django.conf import settings
 from django.urls import get_script_prefix
+from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 #: The maximum number of problems that a text lists as begun, and as ended.
 MAX_LISTED = 15
+#: Discord refuses a longer message.
+MAX_CHAT_LENGTH = 2000
 
 #: What to do about each kind of problem. Some descriptions say that themselves.
 REMEDIES: dict[Kind, Callable[[], str]] = {
@@ -58,15 +62,6 @@ REMEDIES: dict[Kind, Callable[[], str]] = {
     "unheard": str,
     "retries": str,
 }
-#: These problems also end when they are merely old, so their all-clear must not suggest that they were fixed.
-_END_NOTES: dict[str, Callable[[], str]] = {
-    "dead": lambda: _("The tasks were retried or deleted, or died more than an hour ago."),
-    "failing": lambda: _("It works again, or has not failed for an hour."),
-    "warned": lambda: _("The warnings are more than an hour old, or their tasks were deleted."),
-    "schedule_missed": lambda: _("It has run since, was paused or deleted, or the slot was dropped over a day ago."),
-    "behind": lambda: _("The queue has caught up, or was paused."),
-    "lost": lambda: _("The worker is back, or has been gone for an hour."),
-}
 
 
 def find_url(database: str, item: AttentionItem | None = None) -> str:
@@ -86,9 +81,12 @@ def find_url(database: str, item: AttentionItem | None = None) -> str:
 
 
 def build_subject(alert: Alert) -> str:
-    if len(incidents := [*alert.began, *alert.ended]) > 1:
-        return strip_isolates(_headline(alert))
-    return f"{_label(incidents[0])}: {truncate_name(incidents[0].message, 120)} ({strip_isolates(_origin(alert))})"
+    """Name the most severe problem, and count the others."""
+    first, *others = _by_level(alert.began or alert.ended)
+    resolved = len(alert.ended) if alert.began else 0
+    notes = [others and _("and %s more") % len(others), resolved and _("%s resolved") % resolved, _origin(alert)]
+    summary = truncate_name(strip_isolates(_summary(first)), 140)
+    return strip_isolates(f"{summary} ({'; '.join(note for note in notes if note)})")
 
 
 def build_text(alert: Alert) -> str:
@@ -96,14 +94,34 @@ def build_text(alert: Alert) -> str:
     return strip_isolates("\n\n".join(f"{text}\n{url}".strip() for text, url in _paragraphs(alert))) + "\n"
 
 
-def build_chat_text(alert: Alert) -> str:
-    """Return the alert in the markup that Slack and Mattermost have in common."""
-    return "\n• ".join(f"{_protect_names(text)} {_chat_link(url)}".strip() for text, url in _paragraphs(alert))
+def build_chat_text(alert: Alert, link: str = "<{url}|{label}>") -> str:
+    """Return the alert in the markup that Slack, Mattermost and Discord have in common. `link` formats a link.
+
+    To fit into a message, the least severe problems first lose their advice and links, and are then only counted.
+    """
+    sizes = [(MAX_LISTED, detailed) for detailed in range(MAX_LISTED, 0, -1)]
+    for listed, detailed in sizes + [(listed, 0) for listed in range(MAX_LISTED, -1, -1)]:
+        paragraphs = _paragraphs(alert, listed, detailed)
+        message = "\n• ".join(f"{_protect_names(text)} {_chat_link(link, url)}".strip() for text, url in paragraphs)
+        if len(message.encode("utf-16-le")) // 2 <= MAX_CHAT_LENGTH:  # an emoji may count twice
+            break
+    return message
 
 
-def _chat_link(url: str) -> str:
-    label = _("Open in the admin")
-    return f"<{url}|{label}>" if "://" in url else url
+def _chat_link(link: str, url: str) -> str:
+    return link.format(url=url, label=_("Open in the admin")) if "://" in url else url
+
+
+def build_card(alert: Alert) -> dict[str, Any]:
+    """Return the alert as an Adaptive Card. Unlike a `TextBlock`, a `TextRun` does not read names as Markdown."""
+    blocks = []
+    for text, url in _paragraphs(alert, MAX_LISTED // 2):  # Teams takes about 28 kB
+        runs: list[dict[str, Any]] = [{"type": "TextRun", "text": strip_isolates(text).replace("\n", " ") + " "}]
+        if "://" in url:
+            action = {"type": "Action.OpenUrl", "url": url}
+            runs.append({"type": "TextRun", "text": _("Open in the admin"), "selectAction": action})
+        blocks.append({"type": "RichTextBlock", "inlines": runs})
+    return {"type": "AdaptiveCard", "version": "1.2", "body": blocks}
 
 
 #: Characters that would end a code span, or begin a link or a mention. The two programs differ on escapes within a
@@ -115,25 +133,45 @@ def _protect_names(text: str) -> str:
     return re.sub(f"{NAME_BEGINS}(.*?){NAME_ENDS}", lambda name: f"`{name[1].translate(_LOOKALIKES) or ' '}`", text)
 
 
-def _paragraphs(alert: Alert) -> Iterator[tuple[str, str]]:
-    """Yield the text and the URL of each paragraph."""
-    yield _headline(alert), ""
+def _paragraphs(alert: Alert, listed: int = MAX_LISTED, detailed: int = MAX_LISTED) -> Iterator[tuple[str, str]]:
+    """Yield the text and the URL of each paragraph. Only the first `detailed` of each list have advice and a URL."""
+    yield _headline(alert), find_url(alert.database) if detailed < MAX_LISTED else ""
     for incidents in (alert.began, alert.ended):
-        for incident in sorted(incidents, key=lambda each: LEVELS.index(each.level))[:MAX_LISTED]:
-            advice = _END_NOTES.get(incident.kind, str)() if incident.ended_at else incident.remedy
-            yield f"{_label(incident)}: {incident.sentence} {advice}".strip(), incident.url
-        if (more := len(incidents) - MAX_LISTED) > 0:
-            text = ngettext("%s more problem is not listed.", "%s more problems are not listed.", more)
-            yield text % more, find_url(alert.database)
+        for index, incident in enumerate(_by_level(incidents)[:listed]):
+            text = f"{_summary(incident)}\n{_details(incident)}"
+            advice = "" if incident.ended_at else incident.remedy
+            yield (f"{text} {advice}".strip(), incident.url) if index < detailed else (text, "")
+        if (more := len(incidents) - listed) > 0:
+            text = ngettext("%s more problem is not listed.", "%s more problems are not listed.", more) % more
+            yield text if incidents is alert.began else _("Resolved: %s") % text, find_url(alert.database)
+
+
+def _by_level(incidents: list[Incident]) -> list[Incident]:
+    return sorted(incidents, key=lambda each: LEVELS.index(each.level))
 
 
 def _headline(alert: Alert) -> str:
+    """A phone's notification shows little more than this line, so it names what the problems are about."""
     began, ended = len(alert.began), len(alert.ended)
     parts = [
-        began and ngettext("%s problem needs attention", "%s problems need attention", began) % began,
-        ended and ngettext("%s problem has ended", "%s problems have ended", ended) % ended,
+        began
+        and ngettext("%s problem needs attention", "%s problems need attention", began) % began
+        + _list_subjects(alert.began),
+        ended
+        and ngettext("%s problem is resolved", "%s problems are resolved", ended) % ended + _list_subjects(alert.ended),
     ]
     return f"{_origin(alert)}: {', '.join(part for part in parts if part)}"
+
+
+def _list_subjects(incidents: list[Incident]) -> str:
+    names: dict[str, None] = {}
+    for each in _by_level(incidents):
+        marked = re.search(f"{NAME_BEGINS}(.*?){NAME_ENDS}", each.sentence)
+        if name := each.function.rpartition(".")[2] or (marked and marked[1]):
+            names[isolate_name(truncate_name(name, 40))] = None
+    text = ", ".join(list(names)[:3])
+    text = _("%s and others") % text if len(names) > 3 else text
+    return text and f" ({text})"
 
 
 def _origin(alert: Alert) -> str:
@@ -143,9 +181,23 @@ def _origin(alert: Alert) -> str:
     return f"{origin}, {isolate_name(alert.database)}" if len(database_aliases()) > 1 else origin
 
 
-def _label(incident: Incident) -> str:
+def _summary(incident: Incident) -> str:
     if incident.ended_at:
-        return _("Ended after %s. The problem was") % format_duration(
-            (incident.ended_at - incident.began_at).total_seconds()
-        )
-    return {"critical": _("Critical"), "warning": _("Warning")}.get(incident.level) or _("Note")
+        return _("Resolved: %s") % (incident.ending or _("This is no longer reported: %s") % incident.sentence)
+    label = {"critical": _("Critical"), "warning": _("Warning")}.get(incident.level) or _("Note")
+    return f"{label}: {incident.sentence}"
+
+
+def _details(incident: Incident) -> str:
+    since = incident.since or incident.began_at
+    if incident.ended_at:
+        span = format_duration(max(round(incident.ended_at.timestamp() - since.timestamp()), 1))
+        return _("Began %(time)s, lasted %(span)s.") % {"time": _format_time(since), "span": span}
+    text = _("Began %s.") % _format_time(since)
+    if incident.error_class:
+        text += " " + _("Last error: %s.") % isolate_name(incident.error_class.removeprefix("builtins."))
+    return text
+
+
+def _format_time(when: datetime) -> str:
+    return f"{when.astimezone(timezone.get_default_timezone()):%Y-%m-%d %H:%M %Z}"

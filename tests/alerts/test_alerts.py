@@ -1,10 +1,13 @@
 """Checks, messages and their delivery, one step at a time."""
 
 import json
+import subprocess
+import sys
 from datetime import timedelta
 from io import StringIO
 from typing import get_args
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import pytest
 from django.core import mail
@@ -15,18 +18,20 @@ from django.db.models.functions import Now
 from django.test import override_settings
 
 from django_dhara import signals, stats
-from django_dhara.alerts import outbox, watch, web, wording
-from django_dhara.alerts.services import Alerter
+from django_dhara.alerts import evidence, outbox, watch, web, wording
+from django_dhara.alerts.incidents import Alert, Incident
+from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.conf import find_problems, project
 from django_dhara.database import sql
-from django_dhara.models import AlertMessage, AlertState, Task
+from django_dhara.models import AlertMessage, AlertState, Minute, Queue, Schedule, Task, Worker
 from django_dhara.stats import AttentionItem
 from django_dhara.stats.attention_items import Kind
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
 from tests.support.logs import a_warning
 from tests.support.mail import parse
 from tests.support.minutes import a_minute
-from tests.support.rows import a_task, ago, an_attempt
+from tests.support.rows import a_task, ago, ahead, an_attempt
+from tests.support.schedules import a_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)
 KINDS = [kind for member in get_args(Kind) for kind in get_args(member) or [member]]
@@ -66,13 +71,13 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webho
     assert message.get_content().splitlines()[-1] == body["began"][0]["url"] == url
     assert "Add workers" in message.get_content()
     assert body["text"].startswith(
-        "Task queue of `shop.example.com`: 1 problem needs attention\n• Critical: Queue `default`"
+        "Task queue of `shop.example.com`: 1 problem needs attention (`default`)\n• Critical: Queue `default`"
     )
     assert body["text"].endswith(f"<{url}|Open in the admin>")
     assert list(Task.objects.values_list("id", flat=True)) == [task.id], "the mail did not go through the queue"
     task.delete()
     check()
-    assert parse(smtp.received[1])["Subject"].startswith("[Django] Ended after")
+    assert parse(smtp.received[1])["Subject"].startswith("[Django] Resolved: Queue default has caught up.")
     assert webhook.posted[1]["ended"][0]["key"] == body["began"][0]["key"]
 
 
@@ -90,7 +95,7 @@ def test_each_function_and_each_worker_is_an_incident_and_a_storm_is_one_message
     check()
     assert webhook.kinds("began") == ["dead"] * 20 + ["late"] * 20
     [body] = webhook.posted
-    assert "25 more problems are not listed." in body["text"]
+    assert f"{40 - body['text'].count('Warning:')} more problems are not listed." in body["text"]
     a_task("DEAD", function="shop.tasks.other")
     check()
     assert [incident["function"] for incident in webhook.posted[1]["began"]] == ["shop.tasks.other"]
@@ -123,10 +128,10 @@ def test_a_run_that_nobody_rescues_is_critical_and_its_backend_is_named(webhook,
     assert "no other worker is rescuing it. The backend is `second`." in webhook.posted[0]["text"]
 
 
-def test_names_stay_text_and_no_argument_or_error_is_sent(webhook, smtp, settings):
+def test_names_stay_text_and_no_argument_or_error_message_is_sent(webhook, smtp, settings):
     settings.DHARA |= {"ALERT_EMAILS": [("Ops", "ops@example.com")]}
     name = "a`\nBcc: x@example.com <!channel> \u2069@all [x](y)"
-    task = a_task("DEAD", function=name, payload={"args": ["hunter2"], "kwargs": {}}, error_class="hunter2")
+    task = a_task("DEAD", function=name, payload={"args": ["hunter2"], "kwargs": {}})
     an_attempt(task, message="hunter2", traceback="hunter2")
     check()
     [body], [envelope] = webhook.posted, smtp.received
@@ -389,3 +394,183 @@ def test_only_serious_warnings_cause_an_alert_which_links_to_their_tasks(webhook
     assert "hunter2" not in str(webhook.posted)
     page = admin_client.get(incident["url"].removeprefix("https://shop.example.com"), follow=True).text
     assert (str(task.id) in page, str(minor.id) in page) == (True, False)
+
+
+def let_minutes_pass(count):
+    Minute.objects.update(minute=F("minute") - timedelta(minutes=count))
+    check()
+
+
+def test_a_function_that_fails_less_and_less_often_is_resolved_only_by_a_completed_run(webhook):
+    function = a_minute(10, completed=300).function
+    a_minute(failed=8), a_task(function=function, failures=5, run_at=ahead(7200))
+    check()
+    for minutes in (8, 16, 32, 64):
+        let_minutes_pass(minutes)
+        a_minute(failed=1)
+    let_minutes_pass(2)
+    assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], [])
+    a_minute(completed=3)
+    check()
+    assert f"Resolved: `{function}` works again. Latest runs: 3 completed, 0 failed." in webhook.posted[1]["text"]
+
+
+def test_a_function_that_works_again_is_not_announced_again_when_it_is_idle(webhook):
+    a_minute(10, failed=9)
+    check()
+    a_minute(completed=9)
+    check()
+    let_minutes_pass(10)
+    assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], ["failing"])
+
+
+PROBLEMS = {
+    "behind": lambda: (a_worker(), a_backlog()),
+    "no_workers": a_backlog,
+    "dead": lambda: a_task("DEAD"),
+    "failing": lambda: a_minute(failed=9),
+    "late": lambda: a_worker(heartbeat_at=ago(100)),
+    "paused": lambda: (a_backlog(), pause()),
+    "schedule_late": lambda: a_schedule(next_slot=ago(120), due_at=ago(120)),
+}
+
+
+def pause():
+    Queue.objects.create(backend="default", name="default", paused_at=Now())
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "words"),
+    [
+        ("behind", pause, "Queue default was paused"),
+        ("no_workers", a_worker, "A worker is running again."),
+        ("no_workers", lambda: Task.objects.all().delete(), "there is still no worker"),
+        ("dead", lambda: Task.objects.all().delete(), "has no dead letters left"),
+        ("dead", lambda: Task.objects.update(finished_at=ago(4000)), "1 older task is still dead"),
+        ("failing", lambda: let_minutes_pass(70), "has not completed a run either"),
+        ("late", lambda: Worker.objects.update(heartbeat_at=Now()), "is back."),
+        ("late", lambda: Worker.objects.update(stopped_at=Now()), "has stopped."),
+        ("paused", lambda: Queue.objects.update(paused_at=None), "was resumed"),
+        ("paused", lambda: Task.objects.all().delete(), "less severe now. Queue default is paused."),
+        ("schedule_late", lambda: Schedule.objects.update(paused_at=Now()), "were paused"),
+        ("schedule_late", lambda: Schedule.objects.all().delete(), "no longer has a schedule"),
+        ("schedule_late", lambda: Schedule.objects.update(next_slot=ahead(60), due_at=ahead(60)), "are on time"),
+    ],
+)
+def test_an_all_clear_says_what_has_happened(webhook, kind, change, words):
+    PROBLEMS[kind]()
+    check()
+    change()
+    check()
+    [incident] = webhook.posted[1]["ended"]
+    assert (incident["kind"], words in incident["resolution"]) == (kind, True)
+    assert f"Resolved: {incident['resolution']}" in webhook.posted[1]["text"].replace("`", "")
+
+
+def test_every_kind_of_problem_has_an_all_clear_that_does_not_guess():
+    fields = {"level": "note", "sentence": "", "backend": "default", "function": a_schedule().function}
+    overview = stats.overview("default", None, stats.RANGES["1h"])
+    for kind in KINDS:
+        incident = Incident(key=json.dumps([str(uuid4())]), kind=kind, began_at=overview.now, **fields)
+        ending = evidence.describe_end(evidence.Ended("default", overview, incident))
+        assert (ending[-1], " or " in ending) == (".", False), kind
+
+
+def test_an_all_clear_that_the_previous_release_has_stored_is_sent():
+    times = {"began_at": "2030-01-01T00:00:00+00:00", "ended_at": "2030-01-01T00:05:00+00:00"}
+    incident = Incident.from_json({"key": "k", "kind": "dead", "level": "warning", "sentence": "It died.", **times})
+    assert "Resolved: This is no longer reported: It died." in wording.build_text(Alert("default", [], [incident]))
+
+
+def test_an_alert_names_its_worst_problem_the_error_and_the_time(webhook, smtp, settings):
+    settings.DHARA |= {"ALERT_EMAILS": ["ops@example.com"]}
+    settings.TIME_ZONE = "Asia/Tokyo"
+    minute = a_minute(3, failed=9)
+    an_attempt(a_task("DEAD", function=minute.function, error_class="builtins.KeyError"), error_class="smtp.Refused")
+    an_attempt(a_task("COMPLETED"))
+    check()
+    [message] = map(parse, smtp.received)
+    assert f"Critical: {minute.function} is failing" in message["Subject"]
+    assert "(and 1 more; " in message["Subject"]
+    text = message.get_content()
+    assert f"Began {minute.minute + timedelta(hours=9):%Y-%m-%d %H:%M} JST. Last error: smtp.Refused." in text
+    assert "Last error: KeyError." in text
+    assert "2 problems need attention (`send_receipt`)" in webhook.posted[0]["text"]
+
+
+@pytest.mark.parametrize(("path", "key"), [("/api/webhooks/1/token", "content"), ("/api/webhooks/1/t/slack", "text")])
+def test_a_storm_fits_into_a_message_of_discord(webhook, settings, path, key):
+    settings.DHARA |= {"ALERT_WEBHOOK_URL": webhook.url + path}
+    functions = [f"shop.suppliers.tasks.call_supplier_{number}" for number in range(6)]
+    for function in functions:
+        a_minute(failed=9, function=function), a_task("DEAD", function=function)
+    check()
+    [body] = webhook.posted
+    assert (len(body[key]) <= 2000, len(body["began"])) == (True, 12)
+    assert all(f"`{function}` is failing" in body[key] for function in functions)
+    assert "https://shop.example.com/admin/dhara/" in body[key]
+
+
+def test_only_a_workflow_of_teams_gets_a_card(webhook, settings):
+    call_command("dhara_alert", stdout=StringIO())
+    settings.DHARA |= {"ALERT_WEBHOOK_URL": f"{webhook.url}/workflows/1f/triggers/manual/paths/invoke?sig=x"}
+    call_command("dhara_alert", stdout=StringIO())
+    plain, teams = webhook.posted
+    assert teams.keys() ^ plain.keys() == {"type", "attachments"}
+    [attachment] = teams["attachments"]
+    assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
+    assert "This is a test" in attachment["content"]["body"][1]["inlines"][0]["text"]
+
+
+def test_the_reason_for_a_refusal_is_logged_without_the_url(webhook, caplog):
+    webhook.statuses, webhook.reason = [400], "Too long\nfor %2Fsecret-path"
+    a_backlog()
+    check()
+    assert "status 400: Too long for /…" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("value", "waits"), [("900", True), ("900.5", True), ("Fri, 01 Jan 2100 00:00:00 GMT", True), ("soon", False)]
+)
+def test_retry_after_holds_back_all_messages_of_the_webhook(webhook, value, waits):
+    webhook.statuses, webhook.headers = [429], {"Retry-After": value}
+    a_backlog()
+    check()
+    a_task("DEAD")
+    check()
+    assert len(webhook.requests) == (1 if waits else 3)
+    AlertMessage.objects.update(lease_until=F("lease_until") - timedelta(hours=1))
+    check()
+    assert [body["began"][0]["kind"] for body in webhook.posted] == ["no_workers", "dead"]
+
+
+def test_workers_take_turns_to_request_each_heartbeat_url(webhook, execute, monkeypatch):
+    monkeypatch.setattr(outbox, "HEARTBEAT_GAP_SECONDS", 600.0)
+    for rounds in (1, 2):
+        for name in "aaaaaab":
+            service = Heartbeat(f"{webhook.url}/{name}", is_burst=False)
+            service.tick(execute)
+            service.finish(execute)
+        assert "".join(path[-1] for _, path, _ in webhook.requests) == "ab" * rounds
+        AlertMessage.objects.update(due_at=Now())
+    assert outbox.find_due_channels("default") == set()
+
+
+@pytest.mark.fast
+def test_sentry_does_not_learn_the_url(webhook):
+    pytest.importorskip("sentry_sdk")
+    code = """
+import sentry_sdk
+from django_dhara.alerts import web
+
+class Printer(sentry_sdk.transport.Transport):
+    def capture_envelope(self, envelope):
+        print(envelope.serialize())
+
+sentry_sdk.init("http://k@sentry.invalid/1", transport=Printer, traces_sample_rate=1, auto_enabling_integrations=False)
+web.request(input())
+sentry_sdk.capture_message("a later error")
+sentry_sdk.flush()
+"""
+    sent = subprocess.check_output([sys.executable, "-c", code], input=webhook.url, text=True)
+    assert ("a later error" in sent, "secret-path" in sent) == (True, False)

@@ -42,7 +42,8 @@ def test_each_problem_gives_one_alert_and_one_all_clear_although_workers_die(cre
     assert len(smtp.received) == len(webhook.posted)
     text = "".join(parse(envelope).get_content() for envelope in smtp.received)
     for words in ("is failing", "worker is late", "Schedule report is late", "No worker serves queue reports"):
-        assert text.count(words) == 2
+        assert text.count(words) == 1
+    assert text.count("Resolved: ") == len(problems)
 
 
 def test_a_webhook_that_hangs_delays_neither_tasks_nor_mail(crew, smtp, webhook):

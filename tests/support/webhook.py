@@ -12,6 +12,8 @@ class Webhook(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/secret-path"
         self.statuses, self.requests, self.posted, self.is_open = [], [], [], Event()
+        #: The body and the further headers of a refusal.
+        self.reason, self.headers = "", {}
         self.is_open.set()
         Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
 
@@ -34,7 +36,11 @@ class _Handler(BaseHTTPRequestHandler):
             server.posted.append(json.loads(body))
         self.send_response(status)
         self.send_header("Location", "/login/")
+        for name, value in server.headers.items():
+            self.send_header(name, value)
         self.end_headers()
+        if status != 200:
+            self.wfile.write(server.reason.encode())
 
     do_GET = do_POST  # noqa: N815
 
