@@ -2,7 +2,7 @@
 
 All code that displays arguments uses this module. If the function cannot be imported, raises an exception or does not
 return a dict, the arguments are hidden and the reason is logged. The arguments are also hidden if the `DHARA` setting
-is invalid in a way that suggests a typo in `REDACT`.
+is invalid in a way that suggests a typo in `REDACT`. The emails of django-celery-email are always redacted.
 """
 
 from __future__ import annotations
@@ -12,11 +12,14 @@ from collections.abc import Callable, Iterable
 from traceback import extract_tb
 from typing import Any, NamedTuple
 
+from django.conf import settings
 from django.utils.module_loading import import_string
 
 from django_dhara.conf import project
 from django_dhara.tasks import celery_hints, parameters, registry
 from django_dhara.telemetry import log_lines
+
+SHOWN_MAIL_FIELDS = ("subject", "to", "cc", "bcc")
 
 
 class DisplayedArguments(NamedTuple):
@@ -39,6 +42,17 @@ def is_redacting() -> bool:
     return bool(project.read_with_fallbacks().redact) or _is_misspelled()
 
 
+def mail_functions() -> tuple[str, ...]:
+    """Return the names of django-celery-email's task. Its arguments are whole emails and the mail server's password."""
+    own_name = getattr(settings, "CELERY_EMAIL_TASK_CONFIG", {}).get("name")
+    return "djcelery_email_send_multiple", own_name or "djcelery_email.tasks.send_emails"
+
+
+def applies_to(function: str) -> bool:
+    """Return whether the arguments of this function are redacted."""
+    return is_redacting() or function in mail_functions()
+
+
 def redact_arguments(function: str, text: str) -> DisplayedArguments:
     """Redact the arguments of a task for display.
 
@@ -46,10 +60,13 @@ def redact_arguments(function: str, text: str) -> DisplayedArguments:
         function: the dotted path of the task's function.
         text: the payload as JSON text. If redaction is on, the text must not be truncated.
     """
-    if not is_redacting():
+    if not applies_to(function):
         return DisplayedArguments(text)
     try:
-        return DisplayedArguments(json.dumps(_apply_redaction(function, text), ensure_ascii=False), is_redacted=True)
+        shown = _apply_redaction(function, text) if is_redacting() else json.loads(text)
+        if function in mail_functions():
+            shown = {part: _summarize_mail(value) for part, value in shown.items()}
+        return DisplayedArguments(json.dumps(shown, ensure_ascii=False), is_redacted=True)
     except Exception as error:  # noqa: BLE001 - the project's `REDACT` function can raise any exception
         # The exception's message and its frames' variables are left out, because they may hold a hidden value.
         frame = extract_tb(error.__traceback__)[-1]
@@ -72,6 +89,13 @@ def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedAr
             break
         text = result.text
     return result
+
+
+def _summarize_mail(value: Any) -> Any:
+    """Hide all values but the subject and the recipients, which is what Dhara's own email backend shows."""
+    if isinstance(value, dict):
+        return {key: item if key in SHOWN_MAIL_FIELDS else _summarize_mail(item) for key, item in value.items()}
+    return [*map(_summarize_mail, value)] if isinstance(value, list) else "…"
 
 
 def _apply_redaction(function: str, text: str) -> Any:

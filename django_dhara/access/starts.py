@@ -10,6 +10,7 @@ from typing import Any
 
 from django.http import HttpRequest
 
+from django_dhara.access import redaction
 from django_dhara.conf import project
 from django_dhara.models import Task as Row
 from django_dhara.tasks import registry
@@ -23,7 +24,8 @@ def may_start(request: HttpRequest | None, task: Any, site: Any = None, *, is_sc
         site: the admin site of the page. If it has no task pages, or is None, all sites must agree.
         is_schedule: the caller has checked the permission for schedules, so the user needs none for tasks.
     """
-    if not project.is_admin_function(task.module_path):
+    # The arguments of django-celery-email name the mail server, so an edit could send a hidden email anywhere.
+    if not project.is_admin_function(task.module_path) or task.module_path in redaction.mail_functions():
         return False
     if request is None:
         return True

@@ -255,7 +255,7 @@ def _lock_current_call(
 ) -> schedule_input.CurrentCall | None:
     """Lock the existing schedule and return its function and arguments, if the new definition needs them."""
     rows = _schedule_queryset(backend).filter(name=name).annotate(stored=Cast("payload", TextField()))
-    is_needed = item.payload is None or redaction.is_redacting() or backend.settings.api_typed
+    is_needed = item.payload is None or redaction.applies_to(item.type) or backend.settings.api_typed
     matching_rows = rows if is_needed else rows.filter(payload__ended=NEEDS_NEWER_WORKER)
     row = matching_rows.select_for_update(no_key=True).first()
     if row is None:

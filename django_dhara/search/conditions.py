@@ -72,6 +72,8 @@ _HAS_VALUE = (
     "strict $ ? (exists(@.args.**{1 to 10} ? (@ == $text || @ == $other))"
     " || exists(@.kwargs.**{1 to 10} ? (@ == $text || @ == $other)))"
 )
+_MAIL_HAS_VALUE = f"$.args[0][*] ? ({' || '.join(f'@.{name} == $text' for name in redaction.SHOWN_MAIL_FIELDS)})"
+_SEARCHED_PATH = "CASE WHEN function = ANY(%s::text[]) THEN %s::jsonpath ELSE %s::jsonpath END"
 
 _COMPARISONS = {">": GreaterThan, ">=": GreaterThanOrEqual, "<": LessThan, "<=": LessThanOrEqual, "": Exact}
 
@@ -129,6 +131,7 @@ def _match_argument(path: list[str], value: language.Value) -> Q:
     condition = _match_path(path, value)
     for position, functions in parameters.functions_by_position(path[0]).items():
         condition |= _match_path([str(position), *path[1:]], value) & Q(function__in=functions)
+    condition &= ~Q(function__in=redaction.mail_functions())
     return condition | _match_recipient(value.text) if path == ["to"] else condition
 
 
@@ -164,8 +167,9 @@ def _match_any_argument(value: language.Value) -> Q:
     """
     other = value.text if _JSON_NUMBER.fullmatch(value.text) else _other_form(value)
     values = f'{{"text": {json.dumps(value.text)}, "other": {other or json.dumps(value.text)}}}'
-    sql_text = "coalesce(jsonb_path_exists(payload, %s::jsonpath, %s::jsonb, true), false)"
-    return Q(RawSQL(sql_text, (_HAS_VALUE, values), BooleanField()))  # noqa: S611 - the values are bound
+    sql_text = f"coalesce(jsonb_path_exists(payload, {_SEARCHED_PATH}, %s::jsonb, true), false)"
+    bound = [*redaction.mail_functions()], _MAIL_HAS_VALUE, _HAS_VALUE, values
+    return Q(RawSQL(sql_text, bound, BooleanField()))  # noqa: S611 - the values are bound
 
 
 def match_objects(*names: str) -> Q:

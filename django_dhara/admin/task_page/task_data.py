@@ -248,7 +248,7 @@ def _render_tree_or_empty(text: str, size: int) -> str:
 def _build_arguments(function: str, text: str, size: int) -> Document:
     """Return the task's arguments by name, redacted. Hide them if they are too large to redact."""
     is_cut = size > MAX_TREE_LENGTH
-    shown = None if is_cut and redaction.is_redacting() else redaction.redact_arguments(function, text)
+    shown = None if is_cut and redaction.applies_to(function) else redaction.redact_arguments(function, text)
     if shown is None or shown.is_hidden:
         return Document("payload", "", "", size, cut=False, is_redacted=True, is_hidden=True)
     arguments = None if is_cut else name_arguments(function, shown.text, text)
