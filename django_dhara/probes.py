@@ -22,7 +22,7 @@ from django.views.decorators.http import require_safe
 from django_dhara.access import gate
 from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
-from django_dhara.database.views import non_atomic_view
+from django_dhara.database.views import login_not_required, non_atomic_view
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.health import checks as health
@@ -72,6 +72,7 @@ _cache_without_shards = ProbeCache()
 
 @csrf_exempt
 @require_safe
+@login_not_required
 @non_atomic_view
 def livez(request: HttpRequest) -> HttpResponse:
     """Return 200 if this process is running. This view needs no database, session or permission."""
@@ -80,6 +81,7 @@ def livez(request: HttpRequest) -> HttpResponse:
 
 @csrf_exempt
 @require_safe
+@login_not_required
 @non_atomic_view
 def readyz(request: HttpRequest) -> HttpResponse:
     """Check whether this process can use the task queue. If not, return 503 with a problem document."""

@@ -28,7 +28,7 @@ from django_dhara.api import (
 )
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import api
-from django_dhara.database.views import non_atomic_view
+from django_dhara.database.views import login_not_required, non_atomic_view
 
 __all__ = ["urlpatterns"]
 
@@ -61,7 +61,7 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
 
     guarded: View = csrf_exempt(wrapper)  # `access.authenticate` does the CSRF check for requests that use a session
     # Opt out of ATOMIC_REQUESTS on all databases, so that a response only reports changes that are already committed.
-    return non_atomic_view(guarded)
+    return non_atomic_view(login_not_required(guarded))
 
 
 def _raise_for_405(response: HttpResponse) -> HttpResponse:

@@ -53,3 +53,12 @@ def non_atomic_view(view: Callable[..., Any]) -> Callable[..., Any]:
     for alias in connections:
         view = transaction.non_atomic_requests(alias)(view)
     return view
+
+
+def login_not_required(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Exempt a view that authorizes its own requests from `LoginRequiredMiddleware`.
+
+    Importing Django's decorator of this name would require `django.contrib.auth`.
+    """
+    view.login_required = False  # type: ignore[attr-defined]
+    return view

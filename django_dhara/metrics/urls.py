@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from django_dhara.access import gate
-from django_dhara.database.views import non_atomic_view
+from django_dhara.database.views import login_not_required, non_atomic_view
 from django_dhara.health import checks
 from django_dhara.metrics import shared
 from django_dhara.metrics.families import ProcessFamilies
@@ -35,6 +35,7 @@ def registry() -> CollectorRegistry:
 
 
 @require_safe
+@login_not_required
 @non_atomic_view
 def metrics(request: HttpRequest) -> HttpResponse:
     """Return the metrics of all queues in the requested format: Prometheus text or OpenMetrics."""

@@ -6,20 +6,18 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.http import require_safe
 
-from django_dhara.database.views import non_atomic_view
+from django_dhara.database.views import login_not_required, non_atomic_view
 from django_dhara.progress.views import serve
 
 app_name = "dhara_progress"
 
 
 @require_safe
+@login_not_required
 @non_atomic_view
 def progress(request: HttpRequest, token: str) -> HttpResponse:
     """Show the progress of a task to anyone who has its token."""
     return serve(request, token)
 
-
-# This does what `@login_not_required` does. Importing that decorator would require `django.contrib.auth`.
-progress.login_required = False  # type: ignore[attr-defined]
 
 urlpatterns = [path("<str:token>/", progress, name="progress")]
