@@ -49,7 +49,8 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
     backend, caller = scope.backend(selection.backend), get_caller(request)
     alias = backend.settings.database
     task_search = filters.build_search(selection, status, backend.alias, caller)
-    if task_search is None:
+    queues = filters.split_names(selection.queue, "queue") if selection.queue else []
+    if task_search is None or not all(decision.allows(caller, queue) for queue in queues):
         raise Problem("forbidden", f"This token is not valid for the queue {selection.queue!r}.", field="queue")
     with scope.time_limited_transaction(alias):
         change = bulk.create(alias, verb, task_search, reason="By the API", user_name=caller.name)

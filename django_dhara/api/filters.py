@@ -13,6 +13,7 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import Selection, TaskListQuery
 from django_dhara.search import Search, Term, Value
+from django_dhara.tasks import registry
 
 
 class Page(NamedTuple):
@@ -30,14 +31,23 @@ def build_search(query: TaskListQuery | Selection, status: str | None, backend: 
     """
     queues: tuple[str, ...] = caller.queues
     if query.queue is not None:
-        if not decision.allows(caller, query.queue):
+        queues = tuple(queue for queue in split_names(query.queue, "queue") if decision.allows(caller, queue))
+        if not queues:
             return None
-        queues = (query.queue,)
     task_search = Search(tuple(_search_terms(query, status, backend, queues)))
     try:
         return search.parse(str(task_search))
     except search.SearchError as error:
         raise Problem("invalid", f"The filters are too long: {error}") from None
+
+
+def split_names(text: str, field: str) -> list[str]:
+    """Return the queues or functions of a filter, or raise `Problem` if there are none."""
+    if field == "type" and "," in text and registry.find(text):
+        return [text]
+    if names := [name.strip() for name in text.split(",") if name.strip()]:
+        return names
+    raise Problem("invalid", f"{field} must have at least one name, not {text!r}.", field=field)
 
 
 def _search_terms(
@@ -47,7 +57,7 @@ def _search_terms(
     if queues:
         yield _exact_term("queue", *queues)
     if query.type is not None:
-        yield _exact_term("function", query.type)
+        yield _exact_term("function", *split_names(query.type, "type"))
     if query.retrying is not None:
         yield Term("is", (Value("retrying"),), negated=not query.retrying)
     if query.has_warnings is not None:

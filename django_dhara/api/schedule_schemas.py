@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -38,6 +39,9 @@ def _parse_duration(value: object) -> float:
 
 
 def _parse_duration_text(text: str) -> float | None:
+    units = re.findall(r"[A-Za-z]+", text)
+    if "M" in units and not re.search(r"^P|HM|MS", "".join(unit[0].upper() for unit in units)):
+        raise ValueError(f"M in {text[:60]!r} could mean minutes or months; write min, or use days or cron for months")
     try:
         length = user_text.read_units(" ".join(text.lower().split()))
         return (user_text.read_duration(text.strip()) if length is None else length).total_seconds()

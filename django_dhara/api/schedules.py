@@ -94,7 +94,7 @@ def list_schedules(
     if query.status is not None:
         rows = rows.filter(status=query.status)
     if query.type is not None:
-        rows = rows.filter(function=query.type)
+        rows = rows.filter(function__in=filters.split_names(query.type, "type"))
     try:
         rows = rows.filter(name__gt=filters.decode_cursor(query.cursor)).order_by("name")
     except search.CursorError:

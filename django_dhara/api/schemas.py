@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+import re
+from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -21,6 +22,7 @@ from pydantic import (
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.api.warnings import WithWarnings
+from django_dhara.durations import SMALLEST_TIMESTAMP
 from django_dhara.encoding import user_text
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
@@ -35,6 +37,8 @@ MAX_TEXT = 255
 #: The range of years that a search accepts. Dates must fit in both a UUIDv7 and a PostgreSQL timestamp.
 YEARS = 1970, 9000
 MAX_TYPE = 1000
+#: In a URL, the plus sign of an offset arrives as a space unless it was escaped.
+_LOST_PLUS = re.compile(r"(T[\d:.]++) (?=\d\d(?::?\d\d)?$)")
 
 
 def _parse_datetime(value: object) -> datetime:
@@ -42,7 +46,7 @@ def _parse_datetime(value: object) -> datetime:
     if not isinstance(value, str):
         raise ValueError("must be a string such as 2030-01-31T08:00:00Z")
     try:
-        timestamp = user_text.read_iso_datetime(value)
+        timestamp = user_text.read_iso_datetime(_LOST_PLUS.sub(r"\1+", value))
     except ValueError:
         raise ValueError("must be a time such as 2030-01-31T08:00:00Z") from None
     if timestamp.tzinfo is None:
@@ -57,8 +61,11 @@ def _parse_deadline(value: object) -> datetime | timedelta:
         return _parse_datetime(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= MAX_DELAY.total_seconds():
         raise ValueError(
-            "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds (at most 100 years)"
+            "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds (at most 31 years)"
         )
+    if value >= SMALLEST_TIMESTAMP:
+        moment = datetime.fromtimestamp(value, UTC).isoformat()
+        raise ValueError(f'{value} looks like a Unix timestamp; send "{moment}", or a number of seconds from now')
     return timedelta(seconds=value)
 
 
@@ -171,8 +178,8 @@ class CorrectedArguments(RequestBody):
 class Selection(RequestBody):
     """The filters that select tasks. Without a filter, all tasks match."""
 
-    type: Type | None = Field(None, description="The dotted path of the function.")
-    queue: Text | None = None
+    type: Type | None = Field(None, description="The dotted path of the function, or several with commas between.")
+    queue: Text | None = Field(None, description="The name of the queue, or several with commas between.")
     has_warnings: bool | None = Field(None, description="Only tasks with warnings, or only those without.")
     retrying: bool | None = Field(
         None, description="If true, match only waiting tasks that have failed before. If false, exclude them."
@@ -202,8 +209,8 @@ class TaskListQuery(BackendQuery):
     """The query parameters for listing tasks."""
 
     status: Status | None = None
-    type: Type | None = Field(None, description="The dotted path of the function.")
-    queue: Text | None = None
+    type: Type | None = Field(None, description="The dotted path of the function, or several with commas between.")
+    queue: Text | None = Field(None, description="The name of the queue, or several with commas between.")
     has_warnings: bool | None = Field(None, description="Only tasks with warnings, or only those without.")
     retrying: bool | None = Field(
         None, description="If true, match only waiting tasks that have failed before. If false, exclude them."

@@ -10,6 +10,8 @@ from typing import Any, TypeVar, get_type_hints
 from uuid import UUID
 
 from django.http import HttpRequest
+from django.urls import register_converter
+from django.urls.converters import UUIDConverter
 from ninja import NinjaAPI
 from ninja.renderers import BaseRenderer
 from pydantic import BaseModel
@@ -43,6 +45,13 @@ def _json_default(value: object) -> str:
     if isinstance(value, UUID):
         return str(value)
     raise TypeError(f"Cannot serialize a value of type {type(value).__name__} in a response")
+
+
+class _AnyCaseUUIDConverter(UUIDConverter):
+    regex = "[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
+
+
+register_converter(_AnyCaseUUIDConverter, "dhara_uuid")
 
 
 class Api(NinjaAPI):
@@ -88,7 +97,7 @@ def endpoint(
         successes = answers or {200: compat.signature(function).return_annotation}
         decorated_view: F = api.api_operation(
             [method],
-            path,
+            path.replace("{uuid:", "{dhara_uuid:"),
             auth=needs,
             response={**successes, **errors},
             operation_id=function.__name__,

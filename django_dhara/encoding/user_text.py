@@ -21,6 +21,8 @@ from django.utils import dateparse, timezone
 from django.utils.formats import get_format
 from django.utils.translation import gettext as _
 
+from django_dhara.encoding.jsonb import MAX_DEPTH
+
 #: The maximum length of the text for a date, a duration or a similar value. Longer text is not parsed.
 MAX_TEXT = 200
 
@@ -280,11 +282,21 @@ JSON_WORDS = {"True": "true", "False": "false", "None": "null"}
 
 
 def read_json(text: str) -> Any:
-    """Read JSON, or a value as the admin shows it in a call."""
+    """Read JSON, or a value as the admin shows it in a call. Raise RecursionError if it is too deep to store."""
     text = re.sub(r'"(?:[^"\\]|\\.)*+"?|True|False|None', lambda match: JSON_WORDS.get(match[0], match[0]), text)
     text = re.sub(r"\\(?:x(7f|ad|[89][0-9a-f])|.)", lambda match: rf"\u00{match[1]}" if match[1] else match[0], text)
-    json.loads(text, parse_constant=_reject_constant)  # text that only starts like JSON is invalid, and not unclear
+    # Text that only starts like JSON is invalid, and not unclear.
+    _check_depth(json.loads(text, parse_constant=_reject_constant))
     return json.loads(text, parse_float=_read_float, object_pairs_hook=_read_object)
+
+
+def _check_depth(value: Any, depth: int = 1) -> None:
+    """Python's parser accepts more levels than the recursive code that handles the value afterward."""
+    if isinstance(value, list | dict):
+        if depth > MAX_DEPTH:
+            raise RecursionError(f"the JSON has more than {MAX_DEPTH} levels")
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_depth(item, depth + 1)
 
 
 def _reject_constant(name: str) -> None:

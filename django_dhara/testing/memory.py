@@ -178,7 +178,7 @@ class Memory:
 
     def find(self, id_: object) -> Entry:
         for entry in self.entries:
-            if str(entry.id) == str(id_):
+            if str(entry.id) == str(id_).lower():
                 return entry
         raise TaskResultDoesNotExist(str(id_))
 

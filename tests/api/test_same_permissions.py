@@ -5,14 +5,15 @@ from django.contrib import admin
 from django.contrib.auth.models import User
 from django.db import transaction
 
-from django_dhara import task
+from django_dhara import cancel, task
 from django_dhara.models import Schedule, Task
 from django_dhara.states import State
 from example_project.shop.models import Product
+from tests.app.tasks import add
 from tests.support.admin import LIST, a_client, shown
 from tests.support.api import Api, problem, rows
 from tests.support.api_calls import CALLS, CORRECTION, NEW, WRITES, scene  # noqa: F401 - a fixture
-from tests.support.rows import ago
+from tests.support.rows import a_task, ago
 
 REQUESTS = {name: CALLS[name] for name in WRITES}
 REQUESTS["correct_from_step"] = ("POST", "/tasks/{dead}/correct", {**CORRECTION, "from_step": "ship"}, "", [])
@@ -33,8 +34,8 @@ FORMS = {
     "stop_change": ("bulkchange/{change}/stop/", {}),
     "send_message": SEND,
     "send_keyed_message": SEND,
-    "skip_sleep": ("task/{pending}/skip_sleep/", {"step": "nap"}),
-    "retry_from_step": ("task/{dead}/retry_from/", {"step": "ship"}),
+    "skip_sleep": ("task/{pending}/skip_sleep/", {"argument": "nap"}),
+    "retry_from_step": ("task/{dead}/retry_from/", {"argument": "ship"}),
     "cancel_flow": ("task/{pending}/flow/cancel/", {}),
     "retry_flow": ("task/{dead}/flow/retry/", {}),
     "delete_flow": ("task/{dead}/flow/delete_finished/", {}),
@@ -68,6 +69,11 @@ def version_of(id_):
 @pytest.mark.parametrize("name", sorted(REQUESTS.keys() - {"publish_event"}))  # the admin cannot publish
 def test_the_admin_and_the_api_ask_for_the_same_permissions(scene, name, monkeypatch):
     (method, path, body, _, documented), (address, form) = REQUESTS[name], FORMS[name]
+    Schedule.objects.update(source="ADMIN")
+    if name.endswith("_flow"):
+        last = add.using(after=[scene["pending" if name == "cancel_flow" else "dead"]]).enqueue(1)
+        cancel(last)
+    a_task(queue="mail")
     client, before, ids = a_client(), rows(), scene | dict(Schedule.objects.values_list("name", "pk"))
     form = {field: value.format(**ids) for field, value in form.items()}
     form |= {"confirmed": "yes", "version": version_of(scene["dead"])}

@@ -38,7 +38,7 @@ def test_put_creates_a_schedule_like_schedules_set(api):
     assert not Task.objects.exists()
 
 
-@pytest.mark.parametrize("given", [300, 300.0, "300s", "5m", "5 M", "PT5M", "00:05:00"])
+@pytest.mark.parametrize("given", [300, 300.0, "300s", "5m", "5 Min", "PT5M", "00:05:00"])
 def test_a_duration_is_accepted_in_several_formats(api, given):
     assert put(api, every=given).json()["every"] == 300
 
