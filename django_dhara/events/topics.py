@@ -14,14 +14,15 @@ from __future__ import annotations
 import json
 import math
 import warnings
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby, product
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from uuid import UUID
 
 from django.db import connections, transaction
 from django.db.transaction import TransactionManagementError
@@ -243,7 +244,7 @@ BATCH = 500
 #: How often a replay checks whether older transactions have ended.
 POLL_SECONDS = 0.2
 #: Gets a new transaction id. Any transaction that has already written data has a lower id.
-_NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
+_NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text, statement_timestamp()"
 #: Checks whether an older transaction is still open. Every transaction holds a lock on its own id until its changes are
 #: visible. Transactions in the server's other databases are ignored.
 _HAS_OLDER_TRANSACTION = """/* dhara:replay */
@@ -256,7 +257,7 @@ SELECT EXISTS (
 
 @blocking()
 def replay(
-    topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
+    topic: str | Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
 ) -> int:
     """Deliver stored events to a subscriber that missed them, such as a new subscriber or one that has been fixed.
 
@@ -265,6 +266,7 @@ def replay(
     transactions to end. Run it only after the new subscription has been deployed to all processes.
 
     Args:
+        topic: a topic, or the name of one that is declared with `keep`.
         since: replay only events published since this datetime. A number of seconds or a timedelta is counted back from
             now.
         patience: the longest time to wait for open transactions, as seconds or a timedelta.
@@ -277,7 +279,12 @@ def replay(
     """
     if math.isnan(seconds := to_seconds(patience)):
         raise ValueError(f"patience must be a number of seconds or a timedelta, not {patience!r}.")
-    return sum(shards.on_each(shards.expand(topic.backend), partial(_replay, topic, subscriber, since, seconds)))
+    if not hasattr(subscriber, "module_path"):
+        raise TypeError(f"subscriber must be a task, not {subscriber!r}.")
+    kept = topic if isinstance(topic, Topic) else get_declared_topic(topic)
+    if kept is None:
+        raise ValueError(f"No topic {topic!r} is declared with keep. Check the name, or pass a Topic.")
+    return sum(shards.on_each(shards.expand(kept.backend), partial(_replay, kept, subscriber, since, seconds)))
 
 
 def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float, seconds: float, alias: str) -> int:
@@ -288,33 +295,46 @@ def _replay(topic: Topic, subscriber: Task, since: datetime | timedelta | float,
         raise TransactionManagementError(
             "replay() cannot run inside a transaction, because it waits for other transactions to end."
         )
-    _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
+    mark = _wait_for_open_transactions(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
     stored_events = Event.objects.using(database).filter(backend=alias, topic=topic.name, payload__isnull=False)
     missed_events = stored_events.filter(published_at__gte=start).exclude(
         tasks__has_any_keys=registry.names_of(subscriber)
     )
-    count = 0
-    # Do not stop at an empty batch: a concurrent replay may have just enqueued those events, and more may remain.
+    count, replaces = 0, getattr(getattr(subscriber, "unique", None), "replace", False)
     with sql.explain_setup_errors(database):
-        while missed_events.exists():
-            count += _replay_batch(missed_events, subscriber, topic.backend, alias)
+        while missed_events.exists():  # a second pass finds events that were committed behind the first one
+            batches = _Batches(missed_events, _NewestEvents(stored_events, subscriber, mark) if replaces else None)
+            while not batches.is_done:
+                count += _replay_batch(batches, subscriber, topic.backend, alias)
     return count
 
 
-def _wait_for_open_transactions(execute: sql.Execute, until: float) -> None:
-    [[transaction_id]] = execute(_NEW_TRANSACTION_ID, {})
-    while execute(_HAS_OLDER_TRANSACTION, {"newest": transaction_id})[0][0]:
+class _Mark(NamedTuple):
+    """A point in time. Once all older transactions have ended, no event with an earlier time can appear."""
+
+    transaction_id: str
+    at: datetime
+
+    @classmethod
+    def now(cls, execute: sql.Execute) -> _Mark:
+        return cls(*execute(_NEW_TRANSACTION_ID, {})[0])
+
+    def is_final(self, execute: sql.Execute) -> bool:
+        return not execute(_HAS_OLDER_TRANSACTION, {"newest": self.transaction_id})[0][0]
+
+
+def _wait_for_open_transactions(execute: sql.Execute, until: float) -> _Mark:
+    mark = _Mark.now(execute)
+    while not mark.is_final(execute):
         if monotonic() > until:
             raise TimeoutError("replay() timed out waiting for an older transaction to end; nothing was enqueued.")
         sleep(POLL_SECONDS)
+    return mark
 
 
-def _replay_batch(missed_events: QuerySet[Event], subscriber: Task, declared: str, alias: str) -> int:
-    with transaction.atomic(using=missed_events.db):
-        # A concurrent replay waits for this lock, and then sees that the event has already been delivered.
-        events = list(missed_events.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
-        current_events = _skip_replaced(events, subscriber, missed_events.db)
+def _replay_batch(batches: _Batches, subscriber: Task, declared: str, alias: str) -> int:
+    with batches.lock_next() as current_events:
         for context, group in groupby(current_events, lambda event: details.read(event.payload, "hooks")):
             token = hooks.replayed_metadata.set(context)
             try:
@@ -324,34 +344,84 @@ def _replay_batch(missed_events: QuerySet[Event], subscriber: Task, declared: st
     return len(current_events)
 
 
-def _skip_replaced(events: list[Event], subscriber: Task, database: str) -> list[Event]:
-    """Return the events to deliver. With `Unique(replace=True)`, an old event must not replace a newer one."""
-    from django_dhara.models import Event
+#: Without these settings, PostgreSQL may read and sort all remaining events for each batch.
+_USE_INDEXES = """/* dhara:replay */
+SELECT set_config('enable_seqscan', %(value)s, true), set_config('enable_sort', %(value)s, true)"""
 
-    names = registry.names_of(subscriber)
-    if not (events and (unique := getattr(subscriber, "unique", None)) and unique.replace):
-        return events
 
-    def key_of(event: Event) -> object:
+class _Batches:
+    """One pass over the missed events. Each batch starts where the previous one has ended."""
+
+    def __init__(self, missed: QuerySet[Event], newest: _NewestEvents | None) -> None:
+        self._missed = self._remaining = missed.order_by("published_at", "id")
+        self._newest, self.is_done = newest, False
+
+    @contextmanager
+    def lock_next(self) -> Iterator[list[Event]]:
+        """Open a transaction, and yield the next events to deliver."""
+        execute = sql.on(self._missed.db)
+        if self._newest:
+            self._newest.advance_mark(execute)
+        with transaction.atomic(using=self._missed.db):
+            execute(_USE_INDEXES, {"value": "off"})
+            # A concurrent replay waits for this lock, and then sees that the event has already been delivered.
+            events = list(self._remaining.select_for_update(no_key=True)[:BATCH])
+            self.is_done = len(events) < BATCH
+            if events:
+                self._remaining = self._missed.filter(published_at__gte=events[-1].published_at)
+                events = self._newest.skip_replaced(events) if self._newest else events
+            execute(_USE_INDEXES, {"value": None})  # back to the defaults
+            yield events
+
+
+class _NewestEvents:
+    """Knows the newest events of each key. With `Unique(replace=True)`, an old event must not replace a newer one."""
+
+    def __init__(self, stored: QuerySet[Event], subscriber: Task, final_mark: _Mark) -> None:
+        self._stored, self._subscriber, self._names = stored, subscriber, registry.names_of(subscriber)
+        self._final_mark = self._next_mark = final_mark
+        self._read_until: datetime | None = None
+        #: For each key, the newest delivered event and the newest other one, which a concurrent replay may deliver.
+        self._ids: dict[tuple[object, bool], UUID] = {}
+
+    def advance_mark(self, execute: sql.Execute) -> None:
+        """Call this outside a transaction. Events after the final mark are read again, because more may appear."""
+        if self._next_mark.is_final(execute):
+            self._final_mark, self._next_mark = self._next_mark, _Mark.now(execute)
+
+    def skip_replaced(self, events: list[Event]) -> list[Event]:
+        """Return the events to deliver, and give each of the others the task of the event that has replaced it."""
+        unread = self._stored.filter(published_at__gte=self._read_until or events[0].published_at)
+        for event in unread.order_by("published_at", "id").iterator():
+            self._ids[self._key_of(event), bool(self._task_of(event))] = event.pk
+        self._read_until = self._final_mark.at
+        keys, current_events = [*map(self._key_of, events)], []
+        newest = self._read_delivered(keys)
+        for event, key in zip(events, keys, strict=True):
+            if (newer := newest.get(key)) and newer.published_at > event.published_at:
+                event.tasks[self._subscriber.module_path] = self._task_of(newer)
+                event.save(update_fields=["tasks"])
+            else:
+                current_events.append(event)
+        return current_events
+
+    def _read_delivered(self, keys: list[object]) -> dict[object, Event]:
+        keys_by_id = {self._ids[pair]: pair[0] for pair in product(keys, (False, True)) if pair in self._ids}
+        rows = self._stored.model.objects.using(self._stored.db).only("tasks", "published_at")
+        delivered = rows.filter(pk__in=keys_by_id, tasks__has_any_keys=self._names)
+        return {keys_by_id[event.pk]: event for event in sorted(delivered, key=lambda event: event.published_at)}
+
+    def _task_of(self, event: Event) -> str | None:
+        return next((event.tasks[name] for name in self._names if name in event.tasks), None)
+
+    def _key_of(self, event: Event) -> object:
+        subscriber: Any = self._subscriber
         stored, context = payload.read(json.dumps(event.payload)), [None] * subscriber.takes_context
         types = stored.types and payload.Types(context, stored.types.kwargs)
         with suppress(TypeError):  # the function no longer accepts these arguments
-            key = unique.key(subscriber.module_path, subscriber.func, context, stored.kwargs, types=types)
+            key = subscriber.unique.key(subscriber.module_path, subscriber.func, context, stored.kwargs, types=types)
             return key, details.scope_of(event.payload, shards.any_backend_of(subscriber).settings)
         return event.pk
-
-    first = events[0]
-    kept = Event.objects.using(database).filter(backend=first.backend, topic=first.topic, payload__isnull=False)
-    delivered = kept.filter(published_at__gt=first.published_at, tasks__has_any_keys=names).order_by("published_at")
-    newest = {key_of(event): event for event in delivered.iterator()}
-    current_events = []
-    for event in events:
-        if (newer := newest.get(key_of(event))) and newer.published_at > event.published_at:
-            event.tasks[subscriber.module_path] = next(newer.tasks[name] for name in names if name in newer.tasks)
-            event.save(update_fields=["tasks"])
-        else:
-            current_events.append(event)
-    return current_events
 
 
 def _deliver(events: list[Event], subscriber: Task, declared: str, alias: str) -> None:
