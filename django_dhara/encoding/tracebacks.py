@@ -19,6 +19,8 @@ from django_dhara.states import Error
 OUTPUT_HEADING = re.compile(r"The output of \S+ ended with:\n")
 #: How the message of `TaskFailed` names a task.
 QUOTED_FAILURE = re.compile(r"(?:Task|subtask) ([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}) (?:of |was deleted)")
+#: Not everyone may see the text after one of these, so a cut must not remove them.
+_MARKER = re.compile(f"{OUTPUT_HEADING.pattern}|{QUOTED_FAILURE.pattern}".encode())
 #: Limits for `describe_exception`: the number of exceptions to show (including causes and group members), and the
 #: number of notes and frames to show for each exception.
 EXCEPTIONS_SHOWN = 20
@@ -42,7 +44,7 @@ def clean_text(text: str, *, max_bytes: int) -> str:
     """Return the text in a form that PostgreSQL can store, truncated in the middle if it is too long.
 
     NUL characters become U+FFFD, and lone surrogates become escape sequences (`\\udcff`). If the text is too long, its
-    middle is replaced by a line that says how many bytes were left out.
+    middle is replaced by a line that says how many bytes were left out. Markers that guard the rest are kept.
 
     Args:
         text: any text.
@@ -55,15 +57,6 @@ def clean_text(text: str, *, max_bytes: int) -> str:
         return text
     data = text.encode()
     return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
-
-
-def clean_guarded_text(text: str, *, max_bytes: int) -> str:
-    """Like `clean_text()`, but drop the end if not everyone may see it, since its marker could be in the middle."""
-    data = storable(text).encode()
-    if len(data) <= max_bytes or not (OUTPUT_HEADING.search(text) or QUOTED_FAILURE.search(text)):
-        return clean_text(text, max_bytes=max_bytes)
-    head = data[: max_bytes - len(_omission_notice(len(data)))].decode("utf-8", "ignore")
-    return head + _omission_notice(len(data) - len(head.encode()))
 
 
 def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[str], str] = str) -> Error:
@@ -92,12 +85,26 @@ def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[s
 
 
 def _truncate_middle(data: bytes, max_bytes: int) -> str:
-    available = max_bytes - len(_omission_notice(len(data)))
+    notice_bytes, markers = len(_omission_notice(len(data))), [*_MARKER.finditer(data)]
+    reserved = sum(map(len, {marker[0] for marker in markers})) + notice_bytes if markers else 0
+    available = max_bytes - notice_bytes
     if available <= 0:
         return data[:max_bytes].decode("utf-8", "ignore")
+    if reserved > available // 2:  # there is no room for the markers, so the text that they guard is left out too
+        head = data[:available].decode("utf-8", "ignore")
+        return head + _omission_notice(len(data) - len(head.encode()))
+    available -= reserved
     head = data[: available // 2].decode("utf-8", "ignore")
     tail = data[len(data) - (available - available // 2) :].decode("utf-8", "ignore")
-    return head + _omission_notice(len(data) - len(head.encode()) - len(tail.encode())) + tail
+    return head + _omit(len(head.encode()), len(data) - len(tail.encode()), markers) + tail
+
+
+def _omit(start: int, end: int, markers: list[re.Match[bytes]]) -> str:
+    """Return the text that replaces a range of bytes. It repeats the markers that overlap the range."""
+    if not (lost := [marker for marker in markers if marker.end() > start and marker.start() < end]):
+        return _omission_notice(end - start)
+    kept, middle = b"".join(dict.fromkeys(marker[0] for marker in lost)).decode(), max(start, lost[0].start())
+    return _omission_notice(middle - start) + kept + _omission_notice(end - middle)
 
 
 def _omission_notice(size: int) -> str:
