@@ -96,7 +96,7 @@ class Links:
             ),
             "behind": (self.ready(**queue), _("Ready tasks")),
             "suspects": (self.tasks(**{"is": "suspect"}), _("Suspect tasks")),
-            "retries": (self.tasks(**{"is": "retrying"}), _("Pending retries")),
+            "retries": (self.tasks(state="RETRYING"), _("Retrying tasks")),
             "paused": (self.queues(), _("Queues")),
             "snapshot": ("", ""),
             "late": (self.workers(status="late"), _("Late workers")),

@@ -13,10 +13,15 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara import humanize
-from django_dhara.states import State, StepKind
+from django_dhara.search.state_words import Pending, state_label, stored_state
+from django_dhara.states import State
 
 #: A symbol for each state, so that states can be distinguished without relying on color.
-STATE_SYMBOLS = {
+STATE_SYMBOLS: dict[str, str] = {
+    Pending.READY: "○",
+    Pending.SCHEDULED: "◷",
+    Pending.RETRYING: "↻",
+    Pending.WAITING: "◔",
     State.PENDING: "○",
     State.HELD: "◇",
     State.RUNNING: "▸",
@@ -86,14 +91,14 @@ def _time_element(when: datetime, text: str, tense: str) -> SafeString:
 
 def state_badge(state: str) -> SafeString:
     """Return a colored badge with the name and symbol of a state."""
-    if state not in State.values:
+    if state not in STATE_SYMBOLS:
         return colored_label("unknown", "?", visible(state))
-    return colored_label(state.lower(), STATE_SYMBOLS[State(state)], str(State(state).label))
+    return colored_label(stored_state(state).lower(), STATE_SYMBOLS[state], state_label(state))
 
 
 def wait_badge(kind: str) -> SafeString:
-    """Return the badge that a durable task has in place of its state, while it is asleep at a wait of this kind."""
-    return colored_label("pending", "◔", _("Sleeping") if kind == StepKind.SLEEP else _("Waiting"))
+    """Return the badge of a durable task that is asleep. It is the same for each kind of wait."""
+    return state_badge(Pending.WAITING)
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:

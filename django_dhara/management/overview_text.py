@@ -21,7 +21,9 @@ from django_dhara.humanize import (
     truncate_name,
 )
 from django_dhara.operate.fleet import is_unhealthy
+from django_dhara.search.state_words import Pending, state_label
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
+from django_dhara.stats.current import count_not_due
 from django_dhara.stats.limits import LimitState, PausedFunction
 from django_dhara.stats.schedules import ScheduleOverview
 
@@ -81,16 +83,23 @@ def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
 
 def _summary_lines(overview: Overview) -> Iterator[str]:
     counts, history = overview.standing, overview.past
+    not_due = {
+        state: format_number(count) + "+" * is_capped
+        for state, (count, is_capped) in count_not_due(overview.waiting or ()).items()
+        if count
+    }
     if counts:
         busy_slots, slots = overview.slots
         oldest_age = f" ({_format_age(overview, overview.ready_since)})" if overview.ready_since else ""
         yield _("Ready %(ready)s  Running %(running)s  Scheduled %(scheduled)s  Dead %(dead)s  Workers %(workers)s") % {
             "ready": format_capped_count(counts.ready, COUNT_LIMIT) + oldest_age,
             "running": f"{format_capped_count(counts.running, COUNT_LIMIT)} ({busy_slots}/{slots})",
-            "scheduled": format_capped_count(counts.scheduled, COUNT_LIMIT),
+            "scheduled": not_due.pop(Pending.SCHEDULED, "–" if overview.waiting is None else "0"),
             "dead": format_capped_count(counts.dead, COUNT_LIMIT),
             "workers": len(overview.alive),
         }
+    if not_due:
+        yield "  ".join(f"{state_label(state)} {number}" for state, number in not_due.items())
     if counts and (counts.in_line or counts.awaiting):
         yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
             "in_line": format_capped_count(counts.in_line, COUNT_LIMIT),

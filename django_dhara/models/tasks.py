@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, GinIndex, PostgresExpression
-from django_dhara.states import FINAL, QUEUED, RESOLVED, REVIVABLE, State
+from django_dhara.states import FINAL, NOT_NEEDED, QUEUED, RESOLVED, REVIVABLE, State
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -329,6 +329,11 @@ class Task(models.Model):
 
     def __str__(self) -> str:
         return f"{self.function} {self.id}"
+
+    @property
+    def is_unneeded(self) -> bool:
+        """Whether the task is a failure handler that was canceled because nothing failed."""
+        return self.state == State.CANCELED and self.reason == NOT_NEEDED
 
     @property
     def is_resolved(self) -> bool:

@@ -33,6 +33,7 @@ from django_dhara.models.logs import WARNING_KIND
 from django_dhara.models.tasks import OBJECTS
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
+from django_dhara.search.state_words import Pending, shown_state
 from django_dhara.search.times import parse_moment
 from django_dhara.states import QUEUED, RESOLVED, State
 from django_dhara.steps.waiting import CURRENT_WAIT
@@ -106,6 +107,14 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
     if field.startswith(PAYLOAD):
         return _match_argument(field.removeprefix(PAYLOAD).split("."), value)
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
+
+
+def _match_state(state: str) -> Q:
+    if state not in Pending.values:
+        return Q(state=state)
+    if state == Pending.READY:
+        return _IS_CONDITIONS["ready"]
+    return _IS_CONDITIONS["scheduled"] & Q(Exact(shown_state(), state))
 
 
 def _match_wait(value: language.Value | None) -> Q:
@@ -223,7 +232,7 @@ def _match_column(column: str, value: language.Value) -> Q:
 #: name.
 _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     TEXT: _match_word,
-    "state": lambda value: Q(state=value.text.upper()),
+    "state": lambda value: _match_state(value.text.upper()),
     "is": lambda value: _IS_CONDITIONS[value.text],
     "function": _match_function,
     "error": _match_error,

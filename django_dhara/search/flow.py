@@ -16,6 +16,8 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.flows.wait_again import RELEASED_WHEN
+from django_dhara.search.state_words import SHOWN_STATE
+from django_dhara.states import NOT_NEEDED
 
 #: At most `MAX_READ` tasks are loaded. For a hub (a task or set with many links), at most `SAMPLE` links per status are
 #: followed, and at most `MAX_COUNTED` neighbors are counted.
@@ -36,6 +38,10 @@ class Member(NamedTuple):
     state: str
     awaits: str | None
     number: int = 1
+    #: One of `SHOWN_STATES`.
+    shown_state: str = ""
+    #: Whether this is a failure handler that was canceled because nothing failed.
+    is_unneeded: bool = False
 
 
 class Edge(NamedTuple):
@@ -74,11 +80,12 @@ _TRAVERSAL_CTE = (
 _IS_PART = "kind IN ('PART', 'CALL')"
 #: A task keeps its condition after it has been released.
 _TASK_SUBQUERY = f"""LATERAL (
-    SELECT function, state, coalesce(awaits, {RELEASED_WHEN}) AS awaits, queue
+    SELECT function, state, coalesce(awaits, {RELEASED_WHEN}) AS awaits, queue,
+           {SHOWN_STATE} AS shown_state, reason IS NOT DISTINCT FROM '{NOT_NEEDED}' AS is_unneeded
     FROM dhara_task WHERE id = node.id OFFSET 0) AS task"""
 
 _NEAREST_TASKS = f"""/* dhara:flow_nearest */ {_TRAVERSAL_CTE}
-SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits
+SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits, 1, coalesce(shown_state, ''), is_unneeded IS TRUE
 FROM (SELECT id FROM node LIMIT %(most)s) AS node LEFT JOIN {_TASK_SUBQUERY} ON true
 """
 _EDGES = f"""/* dhara:flow_edges */
@@ -93,9 +100,9 @@ WITH near AS MATERIALIZED (
     FROM unnest(%(hubs)s::uuid[]) AS node(id) CROSS JOIN {_LINKS_SUBQUERY} LIMIT %(fan)s
 )
 SELECT hub::text, is_owner, is_part, (SELECT count(*) FROM near) >= %(fan)s,
-       (array_agg(id))[1]::text, function, state, awaits, count(*)
+       (array_agg(id))[1]::text, function, state, awaits, count(*), shown_state, is_unneeded
 FROM (SELECT DISTINCT ON (id) * FROM near WHERE id NOT IN (SELECT unnest(%(ids)s::uuid[])) ORDER BY id, hub) AS node
-CROSS JOIN {_TASK_SUBQUERY} GROUP BY hub, is_owner, is_part, function, state, awaits
+CROSS JOIN {_TASK_SUBQUERY} GROUP BY hub, is_owner, is_part, function, state, awaits, shown_state, is_unneeded
 """
 
 

@@ -277,7 +277,9 @@ FIELDS: Mapping[str, Field] = {
     "state": Field(
         _check_choice("state", STATES),
         "state:dead,canceled",
-        gettext_lazy("pending, held, running, completed, dead or canceled"),
+        gettext_lazy(
+            "ready, scheduled, retrying, waiting, pending (any of those), held, running, completed, dead or canceled"
+        ),
     ),
     "function": Field(
         _check_text,

@@ -26,6 +26,7 @@ from django_dhara.search.conditions import (
     match_objects,
 )
 from django_dhara.search.language import TEXT, Search, Term, is_id
+from django_dhara.search.state_words import Pending, stored_state
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 from django_dhara.tasks.scopes import AFTER_SCOPES, SEPARATOR
@@ -106,7 +107,8 @@ def remaining_terms(search: Search, where: Source) -> Search:
     """Remove the state terms if every row in the source already satisfies them. This may allow an index-only scan."""
     if not where.of_states:
         return search
-    return Search(tuple(term for term in search.terms if term.field != "state" or term.negated))
+    implied = [term for term in search.of("state") if not any(text.upper() in Pending.values for text in term.texts)]
+    return Search(tuple(term for term in search.terms if term not in implied))
 
 
 def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
@@ -203,7 +205,7 @@ def _possible_states(search: Search) -> set[State]:
     """Return the states that a matching task can have."""
     states = set(QUEUED if search.of("waits") else State)
     for term in search.of("state"):
-        states &= {State(text.upper()) for text in term.texts}
+        states &= {stored_state(text.upper()) for text in term.texts}
     for term in search.of("is"):
         states &= {state for text in term.texts for state in _IMPLIED_STATES.get(text, (State.PENDING,))}
     return states

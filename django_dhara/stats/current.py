@@ -24,9 +24,9 @@ from django_dhara.database.sql import skip_scan
 from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
+from django_dhara.search.state_words import SHOWN_STATE, Pending
 from django_dhara.stats import rules
 from django_dhara.stats.aggregates import LIMIT_SECONDS
-from django_dhara.steps.waiting import DISTANT_FUTURE
 from django_dhara.tasks.backends import configured_databases
 
 #: Task counts are capped at this number, so that counting stays fast on large tables. The admin shows a capped count as
@@ -110,7 +110,7 @@ class QueueBacklog(NamedTuple):
     queue: str
     ready: int = 0
     scheduled: int = 0
-    #: The number of scheduled tasks that have failed before.
+    #: The number of scheduled tasks that have failed before, and are not asleep.
     retries: int = 0
     is_capped: bool = False
     #: When the oldest ready task became ready.
@@ -124,10 +124,21 @@ class QueueBacklog(NamedTuple):
     awaiting: int = 0
     in_line: int = 0
     is_held_capped: bool = False
+    #: The number of scheduled tasks that are at a sleep, a message or a call.
+    asleep: int = 0
 
     @property
     def held(self) -> int:
         return self.awaiting + self.in_line
+
+
+def count_not_due(queues: Sequence[QueueBacklog]) -> dict[Pending, tuple[int, bool]]:
+    """Split the tasks that are not due by their shown state. Each count comes with whether it may be too low."""
+    retries, asleep = sum(queue.retries for queue in queues), sum(queue.asleep for queue in queues)
+    others = sum(queue.scheduled for queue in queues) - retries - asleep
+    is_capped = any(queue.is_capped and queue.scheduled >= min(queue.ready, DEPTH_LIMIT) for queue in queues)
+    counts = {Pending.SCHEDULED: others, Pending.RETRYING: retries, Pending.WAITING: asleep}
+    return {state: (count, is_capped) for state, count in counts.items()}
 
 
 #: A recursive CTE that selects the first waiting task of each lane. Like a claim, it needs only one index lookup per
@@ -168,9 +179,10 @@ lane_counts AS (
               AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
             ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS ready
     CROSS JOIN LATERAL (
-        SELECT count(*) AS scheduled, count(*) FILTER (WHERE is_retry) AS retries,
-               min(run_at) FILTER (WHERE is_retry) AS next_retry FROM (
-            SELECT failures > 0 AND run_at < {DISTANT_FUTURE} AS is_retry, run_at FROM dhara_task
+        SELECT count(*) AS scheduled, count(*) FILTER (WHERE shown = 'RETRYING') AS retries,
+               min(run_at) FILTER (WHERE shown = 'RETRYING') AS next_retry,
+               count(*) FILTER (WHERE shown = 'WAITING') AS asleep FROM (
+            SELECT {SHOWN_STATE} AS shown, run_at FROM dhara_task
             WHERE {WAITING} AND run_at > statement_timestamp()
               AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
             ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS later
@@ -178,12 +190,12 @@ lane_counts AS (
 waiting AS (
     SELECT backend, queue AS name, sum(ready) AS ready, sum(scheduled) AS scheduled, sum(retries) AS retries,
            max(greatest(ready, scheduled)) >= {DEPTH_LIMIT} AS is_capped, min(ready_since) AS ready_since,
-           min(next_retry) AS next_retry
+           min(next_retry) AS next_retry, sum(asleep)::int AS asleep
     FROM lane_counts GROUP BY backend, queue
 ),
 paused AS ({PAUSED_QUEUES})
 SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
-       ready_since, next_retry, paused_at
+       ready_since, next_retry, paused_at, coalesce(asleep, 0)
 FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
 """
 
@@ -197,10 +209,10 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with sql.time_limit(alias, LIMIT_SECONDS, jit="off") as execute:
         rows = execute(_WAITING, {"backend": backend})
         held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
-    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
+    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9], asleep=row[9]) for row in rows}
     for backend_alias, queue, awaiting, in_line, is_capped in held_counts:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
         queues[backend_alias, queue] = backlog._replace(

@@ -88,9 +88,9 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
     [
         (State.PENDING, {}, "Ready: waiting for a worker on queue default."),
         (State.PENDING, {"run_at": ahead(350)}, "Scheduled: runs in 5 min"),
-        (State.PENDING, {"run_at": ahead(40), "failures": 1}, "Waiting for a retry: attempt 2 of 5 is due in 40 s"),
+        (State.PENDING, {"run_at": ahead(40), "failures": 1}, "Retrying: attempt 2 of 5 is due in 40 s"),
         (State.PENDING, {"failures": 1}, "Ready for attempt 2 of 5: waiting for a worker on queue default"),
-        (State.PENDING, {"run_at": ahead(40), "snoozed": 1}, "Snoozed: runs again in 40 s"),
+        (State.PENDING, {"run_at": ahead(40), "snoozed": 1}, "Scheduled: was snoozed, and runs again in 40 s"),
         (State.RUNNING, {"attempted_at": ago(180)}, "Running on w1 box7:4711 for 3 min, attempt 1 of 5."),
         (State.RUNNING, {"lease_until": ahead(110)}, "lease expires in 1 min"),
         (State.RUNNING, {"lease_until": ago(20)}, "lease expired 20 s ago"),
@@ -344,7 +344,7 @@ def test_a_bulk_action_asks_first_and_changes_nothing_before_the_answer(client):
     response = client.post(LIST + "?queue=default", data)
     seen = shown(response)
     assert "Cancel 2 tasks?" in seen
-    assert "○ Pending 1 ✕ Dead 1" in seen
+    assert "○ Ready 1 ✕ Dead 1" in seen
     assert 'action="/admin/dhara/task/?queue=default"' in response.content.decode()
     assert fresh(tasks[0]).state == State.PENDING
 
@@ -481,7 +481,10 @@ def test_a_button_is_shown_only_where_it_would_change_something(db):
         a_task(State.CANCELED): ["retry", "copy", "delete_finished"],
     }
     for task, verbs in useful.items():
-        assert [shown.verb.name for shown in client.get(page_of(task)).context["buttons"]] == verbs
+        assert (
+            re.findall(rf'method="post" action="{LIST}{task.id}/(?!stack)(\w+)/"', client.get(page_of(task)).text)
+            == verbs
+        )
 
 
 # Workers

@@ -64,9 +64,9 @@ def order():
     return Task.objects.get(state=State.DEAD)
 
 
-def test_correcting_is_the_first_choice_and_continues_the_task(client, order):
+def test_correcting_is_beside_the_retry_and_continues_the_task(client, order):
     buttons = re.findall(r'class="button ?(\w*)"[^>]*>([^<]+)<', client.get(page_of(order)).content.decode())
-    assert buttons[:2] == [("default", "Correct and retry"), ("", "Retry")]
+    assert buttons[:2] == [("default", "Retry"), ("", "Correct and retry")]
     assert "Stored steps do not run again" in shown(client.get(button("correct", order)))
     page = submit(client, "correct", order, carrier="DHL")
     assert messages(page) == DONE

@@ -140,7 +140,7 @@ def test_slow_parts_are_reported_and_the_rest_is_shown(client, monkeypatch):
 
 def test_numbers_lead_to_their_tasks_for_those_who_may_see_them(client):
     a_task(queue="m&m", run_at=ahead(60))
-    address = f'href="/admin/dhara/task/?is=scheduled&amp;queue={percent("m&m")}"'
+    address = f'href="/admin/dhara/task/?state=SCHEDULED&amp;queue={percent("m&m")}"'
     assert address in client.get(LIST).content.decode()
     assert address in client.get(queue_page("m&m")).content.decode()
     blind = a_client("view_queue")
@@ -292,10 +292,14 @@ def test_every_page_shows_the_time_and_user_of_a_pause(client):
     client.post(queue_page("mail", verb="pause"))
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
         assert re.search(rf"paused for \d+ s by {client.user.username}[,:.]", shown(client.get(address))), address
-    assert re.search(rf"1 task is waiting\. for \d+ s by {client.user.username}", shown(client.get("/admin/dhara/")))
+    assert re.search(
+        rf"1 task is waiting\. Paused \d+ s ago by {client.user.username}", shown(client.get("/admin/dhara/"))
+    )
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
-    assert re.search(rf"mail is paused\. None of its tasks is due\. for \d+ s by {client.user.username}", overview)
+    assert re.search(
+        rf"mail is paused\. None of its tasks is due\. Paused \d+ s ago by {client.user.username}", overview
+    )
 
 
 def test_the_task_list_and_task_page_show_a_pause(client):

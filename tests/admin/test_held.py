@@ -67,7 +67,7 @@ def test_a_queue_with_only_held_tasks_is_on_all_pages(client):
 def test_a_task_says_why_it_waits_or_was_canceled_unless_that_is_redacted(client, settings):
     ended = find_nothing.enqueue()
     later = echo.enqueue(ended)
-    assert "Waiting for other tasks to succeed: 0 of 1 done." in shown(client.get(at(later, "live")))
+    assert "Held until other tasks succeed: 0 of 1 done." in shown(client.get(at(later, "live")))
     run_all()
     a_task("RUNNING", line="ledger\t<b>acme\n")
     held = book.using(expires=timedelta(days=1)).enqueue("<b>acme", 1)
@@ -106,7 +106,7 @@ def test_parallel_tasks_share_one_box_whichever_task_is_viewed(client, small_bou
     Task.objects.filter(id__in=[rows[0].id, rows[-2].id]).update(state="COMPLETED", awaits=None, finished_at=ago(0))
     for task in (first, rows[-1], last):
         assert drawn(client, task) == [
-            ("charge", "Pending", []),
+            ("charge", "Ready", []),
             ("echo", f"2 of {size} done", [1]),
             ("total", f"0 of {size} done", [2]),
             ("echo", "Held", [3]),

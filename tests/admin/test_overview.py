@@ -73,7 +73,12 @@ def test_each_number_links_to_a_list_with_that_many_tasks(client):
         a_task(**columns)
     a_task(queue="b")
     body = client.get(OVERVIEW).content.decode()
-    for address, number in (("is=ready", 1), ("is=ready&amp;queue=b", 1), ("is=scheduled", 3), ("is=retrying", 1)):
+    for address, number in (
+        ("is=ready", 1),
+        ("is=ready&amp;queue=b", 1),
+        ("state=SCHEDULED", 2),
+        ("state=RETRYING", 1),
+    ):
         assert f'href="/admin/dhara/task/?{address}"' in body
         listed = client.get(f"/admin/dhara/task/?{address.replace('&amp;', '&')}").context["cl"].total
         assert listed == str(number)
@@ -86,6 +91,7 @@ def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
 
 @pytest.mark.fast
 def test_every_range_has_charts_and_an_invalid_one_falls_back_to_an_hour(client, afternoon):
+    a_minute(20 * 60, completed=1), a_minute(6 * 24 * 60, completed=1)
     for key in (*stats.RANGES, "", "1 year"):
         response = client.get(OVERVIEW, {"range": key})
         body = response.content.decode()
@@ -127,13 +133,13 @@ def test_the_throughput_says_how_many_runs_its_chart_shows(client):
     a_minute(1, completed=44, failed=16)
     assert "of them" not in shown(client.get(OVERVIEW))
     a_minute(2, snoozed=20)
-    assert "80 runs, 60 of them done or failed" in shown(client.get(OVERVIEW))
+    assert "80 runs, 60 of them completed or failed" in shown(client.get(OVERVIEW))
 
 
 def test_a_failure_is_not_dated_earlier_than_the_data_shows(client):
     """Of an aggregate of a day ago only the hour is known."""
     a_minute(7, failed=9)
-    assert re.search(r"failed in 9 of 9 runs .*? for (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
+    assert re.search(r"failed in 9 of 9 runs .*? Began (7|8) min ago", shown(client.get(OVERVIEW, {"range": "7d"})))
 
 
 def test_tasks_and_workers_are_hidden_without_their_view_permissions(afternoon):
@@ -159,7 +165,7 @@ def test_the_charts_have_their_values_as_a_table(client, afternoon):
     assert table.count('<th scope="row">') == 61
     titles = [unescape(title) for title in re.findall(r"<title>(.*?)</title></rect>", body)]
     assert len(titles) == 183
-    assert re.fullmatch(r"\d\d:\d\d · \d+ done · \d+ failed( · \d+ dead)?", titles[30])
+    assert re.fullmatch(r"\d\d:\d\d · \d+ completed · \d+ failed( · \d+ dead)?", titles[30])
     assert re.fullmatch(r"\d\d:\d\d · p50 \d+ ms · p95 \d+ ms", titles[61 + 10])
 
 

@@ -111,7 +111,7 @@ def test_only_the_newest_wait_of_a_sleeping_task_counts(client):
     assert found("waits:old") == found('waits:"n*"') == set()
     assert found("-is:waiting") == found("-waits:new") == {row.id for row in others}
     assert "Message old – Not finished" in shown(client.get(page_of(deployed)))
-    assert "Waiting for a retry" in shown(client.get(page_of(others[2])))
+    assert "Retrying: attempt" in shown(client.get(page_of(others[2])))
 
 
 def test_values_are_escaped_cut_and_hidden_by_redaction(client, settings):
@@ -305,8 +305,8 @@ def test_a_sleeping_task_says_until_when_and_counts_no_attempts(db):
     task, client = a_waiting_task("cooling-off", "SLEEP", DAY), a_client("view_task")
     until = f"{timezone.localtime(Step.objects.get().deadline):%Y-%m-%d %H:%M}"
     page, listed = shown(client.get(page_of(task))), shown(client.get(LIST))
-    assert f"Sleeping until {until}" in page
-    assert re.search(f"Sleeping .* until {until}", listed)
+    assert f"Waiting until {until}" in page
+    assert re.search(f"Waiting .* until {until}", listed)
     assert "0/5" not in page + listed
 
 

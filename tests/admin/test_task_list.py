@@ -88,14 +88,19 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
     an_attempt(task, message="the first one")
     an_attempt(task, message="mailbox full\nand more")
     seen = shown(client.get(LIST))
-    assert "✕ Dead send(1) shop.tasks · Refused: mailbox full email priority 7 5/5 ended 10 min ago 2 h old" in seen
+    assert (
+        "✕ Dead send(1) shop.tasks · Refused: mailbox full email priority 7 5/5 ended 10 min ago enqueued 2 h ago"
+        in seen
+    )
 
 
 @pytest.mark.fast
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
-    assert f"{text.STATE_SYMBOLS[state]} {state.label} add(" in shown(client.get(LIST))
+    assert f"{text.STATE_SYMBOLS[state]} {'Ready' if state == State.PENDING else state.label} add(" in shown(
+        client.get(LIST)
+    )
 
 
 @pytest.mark.fast
@@ -756,11 +761,10 @@ def test_the_tabs_count_each_state_unless_the_list_is_narrowed(db):
             a_task(state)
     a_task(lost=1), a_task(State.HELD, awaits="succeeded")
     client = a_client("view_task")
-    counts = dict(zip(State, range(1, 7), strict=True))
-    expected = " ".join(f"{state.label} {count + (state in ('PENDING', 'HELD'))}" for state, count in counts.items())
+    expected = "Ready 2 Scheduled 0 Retrying 0 Waiting 0 Held 3 Running 3 Completed 4 Dead 5 Canceled 6"
     assert expected in shown(client.get(LIST))
     assert expected in shown(client.get(f"{LIST}?q=state:dead"))
-    assert " ".join(str(state.label) for state in State) in shown(client.get(f"{LIST}?q=queue:default"))
+    assert re.sub(r" \d", "", expected) in shown(client.get(f"{LIST}?q=queue:default"))
 
 
 @pytest.mark.parametrize("state", State)

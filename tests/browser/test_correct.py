@@ -30,6 +30,13 @@ def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible,
     with browse(size, scheme) as page:
         page.goto(f"/admin/dhara/task/{task.id}/change/")
         check(page, "correct-dead")
+        assert page.locator(".dhara-standing .button:visible").all_inner_texts()[:3] == [
+            "Retry",
+            "Correct and retry",
+            "Delete…",
+        ]
+        page.get_by_text("Run a copy").click()
+        check(page, "correct-menu")
         page.get_by_role("button", name="Retry as a new task").click()
         check(page, "correct-copy")
         page.goto(f"/admin/dhara/task/{task.id}/edit/")

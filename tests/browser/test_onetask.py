@@ -144,7 +144,7 @@ def test_the_page_of_a_retried_task_updates_until_it_completes(browse, shop, run
         Task.objects.filter(pk=shop.pk).update(error_fingerprint="f00")
         page.goto(page_of(shop))
         page.locator(buttons, has_text="Retry").first.click()
-        page.wait_for_selector("h1 >> text=Pending")
+        page.wait_for_selector("h1 >> text=Ready")
         page.locator(".dhara-attempt > summary").first.click()
         columns = {"worker_id": WORKER, "lease": 9, "lease_until": ago(-60), "attempted_at": Now()}
         Task.objects.filter(pk=shop.pk).update(state=State.RUNNING, **columns)
@@ -314,6 +314,7 @@ def test_a_task_can_be_snoozed_moved_canceled_copied_and_deleted(browse, transac
         page.wait_for_load_state()
         accessible(page)
         picture(page, f"task-ended-{shape(size, 'light')}")
+        page.get_by_text("Run a copy").press("Enter")
         press(page, "Retry as a new task")
         page.wait_for_selector(".messagelist >> text=1 task enqueued again.")
         page.wait_for_selector("text=Enqueued by")

@@ -206,3 +206,14 @@ def test_hostile_names_are_shown_and_run_nothing(browse, transactional_db, pictu
             pass
         assert page.title().startswith("Overview")
     connection.close()
+
+
+def test_legends_tabs_and_menus_each_stay_on_one_line(browse, afternoon):
+    count_lines = "(parts) => new Set(parts.map((part) => part.getBoundingClientRect().top)).size"
+    with browse({"width": 1440, "height": 900}) as page:
+        for path, selectors in {
+            "": [".dhara-key", ".dhara-plot"],
+            "task/": [".dhara-filters nav a", ".dhara-filters summary"],
+        }.items():
+            page.goto(OVERVIEW + path)
+            assert [page.locator(selector).evaluate_all(count_lines) for selector in selectors] == [1, 1]

@@ -34,6 +34,7 @@ def test_support_finds_an_order_reads_why_it_failed_and_runs_it_again(browse, or
         assert link.inner_text() == 'ship(order_id=26, carrier="DLH")'
         link.click()
         assert page.get_by_text("There is no carrier DLH.").first.is_visible()
+        page.get_by_text("Run a copy").click()
         page.get_by_role("link", name="Edit and run again").click()
         page.get_by_label("carrier").fill("DHL")
         page.get_by_role("button", name="Run again").click()

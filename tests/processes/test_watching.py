@@ -21,7 +21,8 @@ from django.core.management.base import CommandError
 
 from django_dhara import stats
 from django_dhara.management import overview_text, terminal
-from django_dhara.models import Worker
+from django_dhara.models import Task, Worker
+from tests.app.tasks import add
 from tests.support.minutes import CHARGE, a_crew, a_minute, an_afternoon
 from tests.support.polling import until
 from tests.support.processes import PROJECT
@@ -293,3 +294,10 @@ def test_top_requires_a_terminal(database):
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "CommandError: dhara_top needs a terminal. Use dhara_stats instead.\n"
+
+
+def test_a_failure_handler_that_was_not_needed_is_not_counted_as_a_run(crew):
+    handler = add.using(after=add.enqueue(1, 2), when="dead").enqueue(3, 4)
+    assert crew.run("dhara_worker", "--burst").ends(60) == 0
+    assert Task.objects.get(id=handler.id).state == "CANCELED"
+    assert stats.history("default", None, stats.RANGES["1h"]).total.runs == 1

@@ -36,6 +36,7 @@ PLANS = [
     "state:dead function:f1 error:Boom",
     "state:completed queue:nothing",
     "state:pending",
+    "state:retrying",
     'state:pending queue:"queue 2"',
     "state:running worker:box7",
     "is:ready",

@@ -66,7 +66,7 @@ def test_a_text_is_taken_apart_into_terms(text, expected):
     ("text", "position", "word", "message", "corrected"),
     [
         ("is:dead", 0, "is:dead", "Choose from: ready", "state:dead"),
-        ("-state:retrying", 0, "-state:retrying", "Choose from: pending", "-is:retrying"),
+        ("-state:retryable", 0, "-state:retryable", "Choose from: pending", "-is:retrying"),
         ("state:failed", 0, "state:failed", "“failed” is not a valid value", "state:dead"),
         ("sort:age", 0, "sort:age", "There is no field “sort”", ""),
         ('""', 0, '""', "Expected a word here.", ""),

@@ -17,6 +17,7 @@ from django_dhara.admin.flow_page.steps import Step
 from django_dhara.admin.text import STATE_SYMBOLS, format_name, format_number, state_badge, visible
 from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph
+from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 
 #: Task states, from most to least urgent. If a box represents several tasks, the task with the most urgent state
@@ -61,7 +62,7 @@ def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tupl
     """Return a badge and a task count for each state that has at least one task."""
     return [
         (state_badge(state), format_number(counts[state]) + "+" * is_partial)
-        for state in _BAR_STATE_ORDER
+        for state in (*_BAR_STATE_ORDER[:-1], *Pending, State.HELD)
         if counts[state]
     ]
 
@@ -77,7 +78,7 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         total = format_number(counts.total()) + "+" * graph.is_partial
         status_text = _("%(done)s of %(total)s done") % {"done": format_number(counts[State.COMPLETED]), "total": total}
     elif linked_member:
-        status_text = str(State(linked_member.state).label)
+        status_text = state_label(linked_member.shown_state or linked_member.state)
     return {
         "title": visible(title),
         "name": format_name(title),
@@ -89,7 +90,9 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
         "sign": STATE_SYMBOLS[state] if state else "–",
         "url": links.admin_url(site, "task_change", linked_member.id) if linked_member else "",
         "is_current": any(member.id == task for member in step.members),
-        "states": state_badges(counts, is_partial=graph.is_partial and has_many_tasks),
+        "states": state_badges(
+            steps.count_by_shown_state(step.members), is_partial=graph.is_partial and has_many_tasks
+        ),
         "is_many": has_many_tasks,
         "bar": [*_bar_segments(counts)] if has_many_tasks and not is_sample else [],
     }

@@ -37,6 +37,10 @@ def count_by_state(members: Iterable[Member]) -> Counter[str]:
     return counts
 
 
+def count_by_shown_state(members: Iterable[Member]) -> Counter[str]:
+    return count_by_state(member._replace(state=member.shown_state or member.state) for member in members)
+
+
 def build_steps(graph: Graph, task: str) -> list[Step]:
     """Return the steps in the rows around `task`, from top to bottom. At most `MAX_ROWS` rows are included."""
     depths = _compute_depths(graph)

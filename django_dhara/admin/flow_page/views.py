@@ -111,7 +111,7 @@ class FlowAdmin(TaskActionsAdmin):
         counts = steps.count_by_state(graph.members.values())
         has_ended = counts.keys() <= {*FINAL, ""}
         is_applicable = {
-            "revive": any(counts[state] for state in REVIVABLE),
+            "revive": any(each.state in REVIVABLE and not each.is_unneeded for each in graph.members.values()),
             "cancel": not has_ended,
             "delete": has_ended,
         }
@@ -125,7 +125,9 @@ class FlowAdmin(TaskActionsAdmin):
             "trail": self.breadcrumbs((str(load_call(task)), self.object_url(task.pk))),
             "now": databases.now(task.database),
             "refresh": SLOW_REFRESH_SECONDS if has_ended or counts.total() >= flow.MAX_READ else REFRESH_SECONDS,
-            "states": boxes.state_badges(counts, is_partial=graph.is_partial),
+            "states": boxes.state_badges(
+                steps.count_by_shown_state(graph.members.values()), is_partial=graph.is_partial
+            ),
             "buttons": [
                 (verb, links.admin_url(site, f"task_flow_{verb.name}", task.pk))
                 for verb in verbs
@@ -148,7 +150,7 @@ class FlowAdmin(TaskActionsAdmin):
         requested_change, errors = parse_requested_change(request, action.verb)
         if requested_change is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
-                states = boxes.state_badges(Counter(Flow(task.pk, backend=task.backend).counts()))
+                states = boxes.state_badges(_count_whole_flow(task))
                 retried_ids = revivable_in_flow(task.database, task.pk) if action.verb.is_retry else []
             context = {
                 "title": action.question,
@@ -165,6 +167,18 @@ class FlowAdmin(TaskActionsAdmin):
         summary = format_summary(action.verb, {next(iter(action.verb.answers)): count})
         url = self.changelist_url if action.verb.change == "delete" else page
         return self.redirect_with_message(request, summary, messages.SUCCESS, url)
+
+
+def _count_whole_flow(task: Any) -> Counter[str]:
+    """Count all tasks of a flow. Those that are pending are told apart, unless the flow is too large for that."""
+    counts = Counter[str](Flow(task.pk, backend=task.backend).counts())
+    if counts[State.PENDING]:
+        members = flow.read_graph(task.database, task.pk).members.values()
+        pending = steps.count_by_shown_state(each for each in members if each.state == State.PENDING)
+        if pending.total() == counts[State.PENDING]:
+            del counts[State.PENDING]
+            counts += pending
+    return counts
 
 
 def _flow_title(alias: str, graph: flow.Graph) -> str:

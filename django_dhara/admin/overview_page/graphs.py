@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -20,6 +21,15 @@ from django_dhara.humanize import format_number, format_rate, format_short_time
 from django_dhara.stats import History, Point, Tally
 
 PERCENTILES = (("p50", 0.5), ("p95", 0.95))
+#: A chart has at least this many intervals, if its range does.
+MIN_POINTS = 10
+
+
+def trim_start(past: History) -> History:
+    """Leave out the time before the first run if that is most of the range, as on a new site."""
+    first = next((index for index, point in enumerate(past.points) if point.tally.counts.total()), 0)
+    kept = max(len(past.points) - first + 1, MIN_POINTS)
+    return replace(past, points=past.points[-kept:]) if kept < len(past.points) / 2 else past
 
 
 def build_charts(past: History) -> list[Chart]:
@@ -60,13 +70,13 @@ def _throughput_chart(history: History, labels: Sequence[str]) -> Chart:
         columns=charts.draw_tooltip_columns(map(_runs_tooltip, history.points, labels)),
         ends=(),
         times=_time_axis_labels(history),
-        legend=((_("done"), "done"), (_("failed"), "failed")),
+        legend=((_("completed"), "done"), (_("failed"), "failed")),
     )
 
 
 def _runs_tooltip(point: Point, time_label: str) -> str:
     counts = point.tally.counts
-    parts = [_("%s done") % format_number(counts["completed"]), _("%s failed") % format_number(counts["failed"])]
+    parts = [_("%s completed") % format_number(counts["completed"]), _("%s failed") % format_number(counts["failed"])]
     died_label = ngettext("%s death", "%s deaths", counts["dead"])
     for key, label in (("lost", _("%s lost")), ("dead", died_label), ("canceled", _("%s canceled"))):
         if counts[key]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import Error
@@ -20,7 +21,7 @@ from django_dhara.admin.links import Links
 from django_dhara.admin.lists import database_choices
 from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
-from django_dhara.admin.text import colored_label, format_name
+from django_dhara.admin.text import colored_label, format_name, relative_time_html
 from django_dhara.database.sql import is_not_migrated
 from django_dhara.humanize import (
     NAME_BEGINS,
@@ -35,8 +36,10 @@ from django_dhara.humanize import (
 )
 from django_dhara.models import Queue
 from django_dhara.operate.fleet import is_unhealthy
+from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
+from django_dhara.stats.current import count_not_due
 from django_dhara.tasks.shards import database_of
 
 _LABELS = {
@@ -78,7 +81,8 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
 
 def _content_context(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
     history = overview.past
-    chart_list = graphs.build_charts(history) if history else []
+    charted = history and graphs.trim_start(history)
+    chart_list = graphs.build_charts(charted) if charted else []
     return {
         "now": overview.now,
         "in_words": stats.describe_range(overview.range),
@@ -90,7 +94,7 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
         "history_cards": [*_history_cards(history, links)] if history else [],
         "charts": chart_list,
         "hatch": charts.HATCH,
-        "values": graphs.value_rows(history, chart_list) if history else [],
+        "values": graphs.value_rows(charted, chart_list) if charted else [],
         "tables": [*tables.build_tables(overview, links, may_see_workers=may_see_workers)],
     }
 
@@ -116,10 +120,17 @@ def _attention_items(overview: Overview, links: Links) -> Iterator[dict[str, Any
             "level": item.level,
             "badge": badges[item.level],
             "sentence": sentence_to_html(item.sentence),
-            "since": format_html(_("for {}"), audit.format_pause(start, overview.now, author)) if start else "",
+            "since": _describe_start(start, overview.now, author) if start else "",
             "url": url,
             "link_text": link_text,
         }
+
+
+def _describe_start(start: datetime, now: datetime, author: str) -> SafeString:
+    when = relative_time_html(min(start, now - timedelta(seconds=1)), now)
+    return (
+        format_html(_("Paused {} by {}."), when, format_name(author)) if author else format_html(_("Began {}."), when)
+    )
 
 
 def sentence_to_html(sentence: str) -> SafeString:
@@ -165,11 +176,11 @@ def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
     if overview.workers is not None:
         url = links.workers() if may_see_workers else ""
         yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), url)
+    if overview.waiting is not None:
+        for state, (count, is_capped) in count_not_due(overview.waiting).items():
+            if count or state != Pending.WAITING:
+                yield Card(state_label(state), format_number(count) + "+" * is_capped, "", links.tasks(state=state))
     if counts := overview.standing:
-        retries = sum(queue.retries for queue in overview.waiting or ())
-        text = ngettext("%s is a retry", "%s are retries", retries) % format_number(retries) if retries else ""
-        number = format_capped_count(counts.scheduled, COUNT_LIMIT)
-        yield Card(_("Scheduled"), number, text, links.tasks(**{"is": "scheduled"}))
         yield from _held_card(counts, links)
 
 
@@ -212,7 +223,7 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
     per_minute = total.runs / max(history.seconds, 1) * 60
     runs_text = _("%s runs") % format_number(total.runs)
     if (charted := total.completed + total.failed) < total.runs:
-        runs_text = _("%(runs)s, %(number)s of them done or failed") % {
+        runs_text = _("%(runs)s, %(number)s of them completed or failed") % {
             "runs": runs_text,
             "number": format_number(charted),
         }

@@ -30,7 +30,7 @@ def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
     if not points:
         return []
     total = sum_tallies(point.tally for point in points)
-    return graphs.build_charts(History(RANGES["1h"], now, list(points), {("", ""): total}, {}))
+    return graphs.build_charts(graphs.trim_start(History(RANGES["1h"], now, list(points), {("", ""): total}, {})))
 
 
 def log_rows(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:

@@ -31,14 +31,16 @@ from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, form
 from django_dhara.humanize import NO_BREAK, format_duration, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
 from django_dhara.operate import tasks as operations
+from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
+from django_dhara.stats.current import count_not_due
 
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 
 #: The query parameters that filter the task list when a user clicks a task count.
-_READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
+_READY = {"is": "ready"}
 
 
 class QueueAdmin(DetailAdmin):
@@ -293,7 +295,16 @@ class FormattedQueue:
 
     @property
     def scheduled(self) -> SafeString | str:
-        return self._count_link(self.row.scheduled, is_capped=self._is_capped, **_SCHEDULED)
+        return self.not_due[0][1]
+
+    @property
+    def not_due(self) -> list[tuple[str, SafeString | str]]:
+        """The label and number of the scheduled tasks, and of the retrying and the waiting ones if there are any."""
+        return [
+            (state_label(state), self._count_link(count, is_capped=is_capped, state=state))
+            for state, (count, is_capped) in count_not_due([self.row.waiting] if self.row.waiting else []).items()
+            if count or state == Pending.SCHEDULED
+        ]
 
     @property
     def held(self) -> SafeString | str:

@@ -37,7 +37,9 @@ def task_badge(site: str | None, task: Any) -> SafeString | str:
 
     `site` is the name of the admin site. If it is None, the badge is not a link.
     """
-    return links.link_or_text(links.admin_url(site, "task_change", task.pk) if site else "", state_badge(task.state))
+    return links.link_or_text(
+        links.admin_url(site, "task_change", task.pk) if site else "", state_badge(task.shown_state)
+    )
 
 
 def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any]:

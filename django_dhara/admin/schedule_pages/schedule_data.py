@@ -22,6 +22,7 @@ from django_dhara.encoding.payload import without_types
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules.define import load_recurrence
 from django_dhara.schedules.tick import LACKS_ROW
+from django_dhara.search.state_words import shown_state
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
@@ -82,7 +83,7 @@ def _ids_without_row(alias: str, rows: Sequence[Any]) -> set[int]:
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
     """Return the tasks with these ids, keyed by id. Deleted tasks are omitted."""
     tasks = Task.objects.using(alias).only("id", "state", "enqueued_at", "function", "error_fingerprint")
-    return tasks.in_bulk({id_ for id_ in ids if id_ is not None})
+    return tasks.annotate(shown_state=shown_state()).in_bulk({id_ for id_ in ids if id_ is not None})
 
 
 def _missing_functions(functions: Iterable[str]) -> set[str]:

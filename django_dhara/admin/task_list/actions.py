@@ -31,7 +31,8 @@ from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
 from django_dhara.models.tasks import Task
 from django_dhara.operate import fleet, handlers, tasks
-from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.search.state_words import SHOWN_STATES, shown_state, stored_state
+from django_dhara.states import FINAL, REVIVABLE
 
 #: The maximum length of the reason that a user can enter for an action.
 MAX_REASON_LENGTH = 300
@@ -74,12 +75,13 @@ class TaskActionsAdmin(ReadOnlyAdmin):
 
     def _apply_to_selection(self, request: HttpRequest, verb: TaskAction, selected_ids: Sequence[UUID]) -> HttpResponse:
         alias = databases.selected_alias(request)
-        states = dict(Task.objects.using(alias).filter(pk__in=selected_ids).values_list("pk", "state"))
-        counts = Counter(states.values())
+        shown = _read_shown_states(alias, selected_ids)
+        states: dict[UUID, str] = {id_: stored_state(state) for id_, state in shown.items()}
+        counts = Counter(shown.values())
         context: dict[str, Any] = {
             "title": operations.confirmation_question(verb, len(states)),
             "ids": selected_ids,
-            "states": [(state_badge(state), counts[state]) for state in State.values if state in counts],
+            "states": [(state_badge(state), counts[state]) for state in SHOWN_STATES if state in counts],
         }
         requested_change, errors = parse_requested_change(request, verb)
         if requested_change is None:
@@ -165,7 +167,9 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             call = load_call(task)
             context = {
                 **_question(request, action, task),
-                "states": [(state_badge(task.state), call.html)],
+                "states": [
+                    (state_badge(each), call.html) for each in _read_shown_states(task.database, [task.pk]).values()
+                ],
                 **warnings,
                 "back": _safe_return_url(request) or page,
                 "trail": self.breadcrumbs((str(call), page)),
@@ -205,6 +209,10 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             **context,
         }
         return self.render_page(request, "admin/dhara/task/confirm.html", full_context)
+
+
+def _read_shown_states(alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
+    return dict(Task.objects.using(alias).filter(pk__in=ids).values_list("pk", shown_state()))
 
 
 def _retry_warnings(alias: str, action: TaskAction, states: Mapping[UUID, str]) -> dict[str, Any]:

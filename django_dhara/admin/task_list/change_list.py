@@ -32,7 +32,6 @@ from django_dhara.admin.task_list.actions import TaskActionsAdmin
 from django_dhara.admin.task_list.operations import CANCEL, RETRY
 from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import (
-    age_html,
     attempts_allowed,
     attempts_used,
     error_name,
@@ -40,15 +39,16 @@ from django_dhara.admin.text import (
     first_line,
     format_name,
     format_number,
+    relative_time,
     relative_time_html,
     short_time_html,
     state_badge,
     visible,
-    wait_badge,
 )
 from django_dhara.database import sql
 from django_dhara.humanize import format_short_time
 from django_dhara.models import Attempt, Step, Task
+from django_dhara.search.state_words import shown_state
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 from django_dhara.steps.waiting import Wait, waits_of
 
@@ -85,7 +85,7 @@ class Row(NamedTuple):
     priority: int
     attempts: str
     when: SafeString | str
-    age: SafeString
+    age: SafeString | str
     duration: str = ""
     objects: Sequence[SafeString] = ()
     #: The label and URL of the row's button, if the user may retry or cancel the task.
@@ -118,7 +118,7 @@ class TaskChangeList(BoundedChangeList):
                 )
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
-        rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
+        rows: Any = self.queryset.filter(pk__in=self.page.ids).annotate(shown_state=shown_state()).order_by()
         tasks_by_id = {task.pk: task for task in rows.defer(*task_data.LARGE_COLUMNS)}
         self.result_list = [tasks_by_id[id_] for id_ in self.page.ids if id_ in tasks_by_id]
         self.result_count = len(self.result_list)
@@ -186,7 +186,7 @@ class TaskChangeList(BoundedChangeList):
     def groups(self) -> list[Group]:
         states, *others = filters.build_filters(self.asked, self.known, self.address)
         # The counts cover all tasks, so they would be misleading beside any other filter.
-        if not self.problem and all(term.field == "state" for term in self.asked.terms):
+        if not self.problem and all(term.field == "state" for term in filters.with_state_terms(self.asked).terms):
             states = filters.with_counts(states, self.alias)
         return [states, *others]
 
@@ -281,7 +281,7 @@ class TaskChangeList(BoundedChangeList):
         task_admin: Any = self.model_admin
         action = RETRY if task.state in REVIVABLE else CANCEL
         applies = action is RETRY or not (task.state == State.COMPLETED or task.cancel_requested_at)
-        if not (applies and any(name == action.name for name, _label in self.actions)):
+        if task.is_unneeded or not (applies and any(name == action.name for name, _label in self.actions)):
             return None
         return str(action.button), task_admin.object_url(task.pk, action.name)
 
@@ -317,7 +317,7 @@ def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site
     return Row(
         id=task.pk,
         label=_("Select %s") % str(call),
-        state=wait_badge(wait.record.kind) if wait else _state_cell(task),
+        state=_state_cell(task),
         function=call.link(site, task.pk),
         module=call.module,
         error=f"{short_error}: {message}" if message else short_error,
@@ -326,14 +326,28 @@ def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site
         priority=task.priority,
         attempts="" if wait and not attempts_used(task) else f"{attempts_used(task)}/{attempts_allowed(task)}",
         when=_wait_cell(wait, task.now) if wait else _timing_cell(task),
-        age=age_html(task.enqueued_at, task.now),
+        age=_age_cell(task),
+    )
+
+
+def _age_cell(task: Any) -> SafeString | str:
+    """Return when the task was enqueued, unless that is about the time that the row shows already."""
+    shown_at = task.finished_at or (task.attempted_at if task.state == State.RUNNING else task.run_at) or task.now
+    is_close = abs((shown_at - task.enqueued_at).total_seconds()) < 60
+    is_repeat = is_close or relative_time(shown_at, task.now) == relative_time(task.enqueued_at, task.now)
+    return (
+        ""
+        if is_repeat and not (task.awaits and task.state == State.HELD)
+        else relative_time_html(task.enqueued_at, task.now)
     )
 
 
 def _state_cell(task: Any) -> SafeString:
     if task.state == State.RUNNING and task.cancel_requested_at:
         return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("asked to stop"))
-    return state_badge(task.state)
+    if task.is_unneeded:
+        return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("not needed"))
+    return state_badge(task.shown_state)
 
 
 def _wait_cell(wait: Wait, now: datetime) -> SafeString:

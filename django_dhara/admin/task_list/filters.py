@@ -22,6 +22,7 @@ from django_dhara.humanize import format_capped_count
 from django_dhara.models import AWAITING, IN_LINE, SUSPECTED, WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.search.sources import USE_INDEXES
+from django_dhara.search.state_words import SHOWN_STATE, SHOWN_STATES, Pending
 from django_dhara.states import FINAL, State
 from django_dhara.stats import COUNT_LIMIT
 
@@ -88,7 +89,8 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
         address: a function that returns the URL of a search.
     """
     build = partial(_build_filter, asked, address)
-    yield build(_("State"), "state", [(str(state.label), Value(state.lower())) for state in State])
+    states = [(str(state.label), Value(state.lower())) for state in SHOWN_STATES]
+    yield _build_filter(with_state_terms(asked), address, _("State"), "state", states)
     yield build(_("Queue"), "queue", _name_options(names.queue), example="email")
     yield build(_("Function"), "function", _exact_name_options(names.function), example="send_receipt")
     errors = [(_("any"), Value("any")), (_("none"), Value("none"))]
@@ -101,6 +103,12 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
     yield build(_("Idempotency key"), "key", [], example="receipt-7")
 
 
+def with_state_terms(asked: Search) -> Search:
+    """Rewrite `is:ready`, which links use, as the equal term that has a tab."""
+    ready = Term("is", (Value("ready"),))
+    return Search(tuple(Term("state", term.values) if term == ready else term for term in asked.terms))
+
+
 def _count_sql(*conditions: tuple[str, str]) -> str:
     """Return SQL that counts the rows of some indexes, each given by its condition and its first columns."""
     return " + ".join(
@@ -109,25 +117,32 @@ def _count_sql(*conditions: tuple[str, str]) -> str:
     )
 
 
-_COUNTS = {
-    State.PENDING: _count_sql((WAITING, "backend, queue"), (SUSPECTED, "backend, priority DESC")),
+_COUNTS: dict[str, str] = {
+    **{state: f"count(*) FILTER (WHERE shown = '{state}')" for state in Pending},
     State.HELD: _count_sql((IN_LINE, "backend, queue"), (AWAITING, "id")),
     State.RUNNING: _count_sql(("state = 'RUNNING'", "worker_id")),
     **{state: _count_sql((f"state = '{state}' AND finished_at IS NOT NULL", "finished_at DESC")) for state in FINAL},
 }
-_COUNT_STATES = f"/* dhara:admin_states */ SELECT {', '.join(_COUNTS[state] for state in State)}"
+_COUNT_STATES = f"""/* dhara:admin_states */
+SELECT count(*), {", ".join(_COUNTS[state] for state in SHOWN_STATES)} FROM (
+    (SELECT {SHOWN_STATE} AS shown FROM dhara_task WHERE {WAITING} ORDER BY backend, queue LIMIT {COUNT_LIMIT})
+    UNION ALL
+    (SELECT {SHOWN_STATE} FROM dhara_task WHERE {SUSPECTED} ORDER BY backend, priority DESC LIMIT {COUNT_LIMIT})) AS few
+"""
 
 
 def with_counts(states: Group, alias: str) -> Group:
     """Add the number of tasks to the choice of each state. If counting takes too long, leave the numbers out."""
     try:
         with sql.time_limit(alias, COUNT_SECONDS, **USE_INDEXES) as execute:
-            [counts] = execute(_COUNT_STATES, {})
+            [[pending, *counts]] = execute(_COUNT_STATES, {})
     except sql.TooSlow:
         return states
     choices = [*states.choices]
     for index, count in enumerate(counts, 1):  # the first choice is "All"
         number = format_capped_count(min(count, COUNT_LIMIT), COUNT_LIMIT)
+        if index <= len(Pending) and count < COUNT_LIMIT <= pending:  # not all pending tasks were read
+            number = f"{number}+" if count else ""
         choices[index] = choices[index]._replace(
             label=format_html("{} <small>{}</small>", choices[index].label, number)
         )

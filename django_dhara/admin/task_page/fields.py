@@ -34,7 +34,6 @@ from django_dhara.admin.text import (
     state_badge,
     visible,
     visible_lines,
-    wait_badge,
 )
 from django_dhara.states import State
 from django_dhara.tasks import registry
@@ -75,7 +74,7 @@ def status_context(scene: TaskData) -> dict[str, Any]:
     task: Any = scene.task
     is_running = task.state == State.RUNNING
     return {
-        "badge": wait_badge(scene.wait.record.kind) if scene.wait else state_badge(task.state),
+        "badge": state_badge(task.shown_state),
         "status_sentences": [*timeline.describe_status(scene)],
         "gauge": live.parse_progress(task.progress_text) if is_running else None,
     }

@@ -32,6 +32,7 @@ from django_dhara.admin.text import (
     visible_lines,
 )
 from django_dhara.models import Step, Task
+from django_dhara.search.state_words import shown_state
 from django_dhara.states import FINAL, REVIVABLE, State, StepKind, StepState
 from django_dhara.steps import repair
 from django_dhara.steps.explain import WAIT_KINDS
@@ -108,7 +109,7 @@ def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> d
         may_see_logs=may_see_logs,
     )
     called_tasks: Any = Task.objects.using(task.database).only("function", "state", "started_at", "finished_at")
-    called = called_tasks.in_bulk([id_ for step in page for id_ in step.tasks])
+    called = called_tasks.annotate(shown_state=shown_state()).in_bulk([id_ for step in page for id_ in step.tasks])
     calls = load_calls(task.database, called)
     for id_, called_task in called.items():
         called_task.call = calls.get(id_, ShownCall(called_task.function))
@@ -230,7 +231,10 @@ def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
 def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> CalledTask:
     if task is None:
         return CalledTask(format_html(_("{} (deleted)"), id_))
-    call, (start, end) = CalledTask(task.call.link(data.site, id_), state_badge(task.state)), _span_of_task(data, task)
+    call, (start, end) = (
+        CalledTask(task.call.link(data.site, id_), state_badge(task.shown_state)),
+        _span_of_task(data, task),
+    )
     if not (start and end):
         return call
     duration = format_duration(max((end - start).total_seconds(), 0))

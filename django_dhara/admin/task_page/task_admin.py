@@ -94,23 +94,24 @@ class TaskAdmin(
         """Return the buttons and links with which this user can change the task."""
         task = data.task
         may_send = data.step_count and task.state != State.COMPLETED and self.may_send(request)
-        correct = self.correct_url(request, task)
-        corrects_first = bool(correct) and task.state == State.DEAD and not task.is_resolved
+        buttons = [*self._buttons(request, data)]
         return {
-            "edit": self.edit_url(request, task),
-            "correct": correct,
-            "corrects_first": corrects_first,
-            "buttons": [*self._buttons(request, data, corrects_first=corrects_first)],
+            "retry": next((button for button in buttons if button.verb is RETRY), None),
+            "correct": "" if task.is_unneeded else self.correct_url(request, task),
+            "copy": next((button for button in buttons if button.verb is COPY), None),
+            "edit": "" if task.is_unneeded else self.edit_url(request, task),
+            "can_retry": task.state in REVIVABLE,
+            "buttons": [button for button in buttons if not button.verb.is_retry],
             "send": self.object_url(task.pk, "send") if may_send else "",
             "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
         }
 
-    def _buttons(self, request: HttpRequest, data: task_data.TaskData, *, corrects_first: bool) -> Iterator[Button]:
+    def _buttons(self, request: HttpRequest, data: task_data.TaskData) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
         for verb, is_applicable in _action_applicability(data.task):
             if is_applicable and self.may(request, verb):
                 # A waiting task needs no help, so none of its buttons stands out.
-                is_plain = data.wait or (verb is RETRY and (corrects_first or data.task.is_resolved))
+                is_plain = data.wait or (verb is RETRY and data.task.is_resolved)
                 look = "" if is_plain else _BUTTON_CLASSES.get(verb.name, "")
                 yield Button(verb, self.object_url(data.task.pk, verb.name), look)
 
@@ -129,7 +130,8 @@ _BUTTON_CLASSES = {RETRY.name: "default", RUN_NOW.name: "default", DELETE.name: 
 
 def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
     """Yield each action, together with whether the action applies to the task in its current state."""
-    is_queued, is_running, can_retry = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
+    is_queued, is_running = task.state in QUEUED, task.state == State.RUNNING
+    can_retry = task.state in REVIVABLE and not task.is_unneeded
     yield RETRY, can_retry
     yield RUN_NOW, is_queued and task.run_at > task.now
     yield CANCEL, is_queued or (is_running and not task.cancel_requested_at)

@@ -32,6 +32,7 @@ from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.results import with_warnings
 from django_dhara.search import flow
+from django_dhara.search.state_words import shown_state
 from django_dhara.states import QUEUED
 from django_dhara.steps import waiting
 
@@ -134,7 +135,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length and the truncated text of each large column."""
     texts = {name: displayed_text(name) for name in DOCUMENTS}
     truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
-    return with_warnings(queryset.defer(*LARGE_COLUMNS)).annotate(
+    return with_warnings(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=shown_state())).annotate(
         **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.ANNOTATIONS,
@@ -153,7 +154,7 @@ def own_retention(task: Any) -> rare_options.Retention:
 
 def first_task(queryset: TaskQuerySet) -> Any:
     """Return the first task of the queryset without its large columns, or None if the queryset is empty."""
-    return next(iter(queryset.defer(*LARGE_COLUMNS)), None)
+    return next(iter(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=shown_state())), None)
 
 
 def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:
@@ -303,4 +304,4 @@ def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
 
 def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
     children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
-    return list(children.values_list("id", "function", "state")[: MAX_CHILDREN + 1])
+    return list(children.values_list("id", "function", shown_state())[: MAX_CHILDREN + 1])

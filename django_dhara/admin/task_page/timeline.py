@@ -99,10 +99,12 @@ def _describe_wait(data: TaskData, wait: Wait) -> Iterator[SafeString | str]:
         yield format_html(_("Waiting for {}, without a timeout."), subject)
     elif wait.record.kind == StepKind.SLEEP:
         when = relative_time_html(wait.deadline, data.now)
-        yield format_html(_("Sleeping until {} ({})."), exact_time(wait.deadline), when)
+        yield format_html(_("Waiting until {} ({})."), exact_time(wait.deadline), when)
     else:
         text = _("Waiting for {}. The wait times out {} ({}).")
         yield format_html(text, subject, relative_time_html(wait.deadline, data.now), exact_time(wait.deadline))
+    if data.task.state == State.HELD:
+        yield _("Held: a limit or pause applies when its wait ends.")
 
 
 def _describe_pending(data: TaskData) -> SafeString:
@@ -114,21 +116,19 @@ def _describe_pending(data: TaskData) -> SafeString:
         text = _("Ready for attempt {} of {}: waiting for a worker on queue {}.")
         return format_html(text, attempts_used + 1, attempts_allowed(task), format_name(task.queue))
     when = relative_time_html(task.run_at, data.now)
-    if attempts_used:
-        return format_html(
-            _("Waiting for a retry: attempt {} of {} is due {}."), attempts_used + 1, attempts_allowed(task), when
-        )
+    if task.failures:
+        return format_html(_("Retrying: attempt {} of {} is due {}."), attempts_used + 1, attempts_allowed(task), when)
     if task.snoozed:
-        return format_html(_("Snoozed: runs again {}."), when)
+        return format_html(_("Scheduled: was snoozed, and runs again {}."), when)
     return format_html(_("Scheduled: runs {}."), when)
 
 
 def _describe_held(data: TaskData) -> Iterator[SafeString | str]:
     task, attempts_used = data.task, data.task.failures + data.task.lost
     text = {
-        "succeeded": _("Waiting for other tasks to succeed: {}."),
-        "ended": _("Waiting for other tasks to finish: {}."),
-        "dead": _("Will start only if an upstream task dies: {}."),
+        "succeeded": _("Held until other tasks succeed: {}."),
+        "ended": _("Held until other tasks finish: {}."),
+        "dead": _("Held, and starts only if an upstream task dies: {}."),
     }.get(task.awaits, _("Held by a limit or pause: {}."))
     yield format_html(text, sentence_to_html(data.waits_for or _("the details took too long to load")))
     if attempts_used:
@@ -209,7 +209,11 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
         yield format_html(
             _("Dead for {}: {} of {} attempts were used."), elapsed_html, attempts_used, attempts_allowed(task)
         )
-    if task.error_class:
+    last: Any = data.attempts[-1] if data.attempts else None
+    if last and last.error_class == task.error_class and (message := first_line(last.message_text)):
+        error = format_name(error_name(last.error_class))
+        yield format_html('<span class="dhara-last-error"><strong>{}:</strong> <bdi>{}</bdi></span>', error, message)
+    elif task.error_class:
         yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
     if (task.error_fingerprint or "").startswith(EXPECTED):
         yield format_html("{}", _("The task lists this error as expected, so it is not a dead letter."))
@@ -283,7 +287,7 @@ def _attempt_events(data: TaskData) -> Iterator[Event]:
         title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
         error_class = format_name(error_name(attempt.error_class))
         error = format_html("<code>{}</code> {}", error_class, first_line(attempt.message_text))  # type: ignore[attr-defined]
-        detail = format_html(_("{} on {}"), error, worker_link(data, attempt.worker_id))
+        detail = format_html("{} · {}", error, worker_link(data, attempt.worker_id))
         yield _make_event(data, attempt.ended_at, "dead", title, detail)
 
 

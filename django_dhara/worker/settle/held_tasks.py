@@ -25,7 +25,7 @@ from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claim_planner import FIRST_LANE
-from django_dhara.states import FINAL, State
+from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import is_sharded
 from django_dhara.worker.settling import SettleListener
@@ -207,7 +207,7 @@ class Releaser(SettleListener):
 
     def _announce_decisions(self, execute: Execute, decided: list[DecidedTask]) -> None:
         """Record statistics and send signals for the canceled tasks, and wake workers for the released tasks."""
-        if canceled_tasks := [task for task in decided if task.reason]:
+        if canceled_tasks := [task for task in decided if task.reason not in (None, NOT_NEEDED)]:
             self._run_on_signal_thread(partial(announce_decided, self._options.database, canceled_tasks))
         for task in canceled_tasks:
             self._recorder.add(stats.Event(task.backend, task.queue, task.function, "canceled"))
