@@ -25,6 +25,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from uuid import UUID
 
 from django.db import connections, transaction
+from django.db.models import BooleanField
+from django.db.models.expressions import RawSQL
 from django.db.transaction import TransactionManagementError
 from django.utils import timezone
 
@@ -368,7 +370,9 @@ class _Batches:
             events = list(self._remaining.select_for_update(no_key=True)[:BATCH])
             self.is_done = len(events) < BATCH
             if events:
-                self._remaining = self._missed.filter(published_at__gte=events[-1].published_at)
+                last = events[-1]
+                is_later = RawSQL("(published_at, id) > (%s, %s)", (last.published_at, last.pk), BooleanField())
+                self._remaining = self._missed.filter(is_later, published_at__gte=last.published_at)
                 events = self._newest.skip_replaced(events) if self._newest else events
             execute(_USE_INDEXES, {"value": None})  # back to the defaults
             yield events

@@ -42,11 +42,11 @@ def rows_read():
     return execute(ROWS_READ)[0][0]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("subscriber", [record, show], ids=["plain", "replace"])
-def test_ten_times_the_events_read_at_most_fifteen_times_the_rows(subscriber):
+def test_ten_times_the_events_read_at_most_fifteen_times_the_rows(subscriber, monkeypatch):
+    monkeypatch.setattr(topics, "BATCH", 50)
     counts = []
-    for count in 500, 5000:
+    for count in 50, 500:
         execute("TRUNCATE dhara_event")
         execute(FILL, count=count, keys=count)
         before = rows_read()
