@@ -124,9 +124,9 @@ def _review_failures(
     for each in known:
         minutes = runs[each.function]
         is_listed = each.key in problems and problems[each.key].level != "note"
-        if not (is_listed or evidence.works_again(minutes)) and (
-            minutes or evidence.awaits_retry(database, each.function)
-        ):
+        if is_listed or evidence.works_again(minutes):
+            continue
+        if minutes or _read(database, partial(evidence.awaits_retry, database, each.function)) is not False:
             yield replace(each, ended_at=None)
 
 

@@ -35,6 +35,7 @@ from django_dhara.search.sources import (
     resolve_ids,
     time_from_id,
 )
+from django_dhara.search.state_words import Pending
 from django_dhara.search.times import parse_iso_time
 
 #: The window sizes: the maximum number of rows to read for a page. If a query times out because of large payloads, the
@@ -248,6 +249,8 @@ def _estimate(alias: str, search: Search, now: datetime) -> int | None:
     """
     if len(search.terms) > 1 or not {term.field for term in search.terms} <= {"state", "queue"}:
         return None
+    if any(text.upper() in Pending.values for term in search.terms if term.field == "state" for text in term.texts):
+        return None  # the planner has no statistics about these
     tasks = Task.objects.using(alias).filter(conditions(search, alias, now))
     [plan] = json.loads(tasks.order_by().values("id").explain(format="json"))
     return int(plan["Plan"]["Plan Rows"])

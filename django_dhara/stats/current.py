@@ -212,7 +212,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     with sql.time_limit(alias, LIMIT_SECONDS, jit="off") as execute:
         rows = execute(_WAITING, {"backend": backend})
         held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
-    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9], asleep=row[9]) for row in rows}
+    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9]) for row in rows}
     for backend_alias, queue, awaiting, in_line, is_capped in held_counts:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
         queues[backend_alias, queue] = backlog._replace(

@@ -7,6 +7,7 @@ import pytest
 from django.utils import translation
 from django.utils.html import strip_tags
 
+from django_dhara import search
 from django_dhara.models import Link
 from django_dhara.search.state_words import SHOWN_STATES, Pending
 from django_dhara.states import NOT_NEEDED
@@ -62,6 +63,9 @@ def test_each_task_is_on_the_tab_with_its_name_and_on_no_other(admin_client):
     ids = {str(state.label): [a_task_shown_as(state).id] for state in SHOWN_STATES}
     tabs = re.findall(r'<a href="([^"]+)">(\w+) <small>1</small>', admin_client.get(LIST).text)
     assert {name: admin_client.get(LIST + unescape(url)).context["cl"].page.ids for url, name in tabs} == ids
+    for name, own in ids.items():
+        others = search.page("default", search.parse(f"-state:{name}")).ids
+        assert (len(others), own[0] in others) == (len(ids) - 1, False)
 
 
 @pytest.mark.parametrize("language", ["de", "fr"])

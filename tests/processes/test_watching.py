@@ -55,7 +55,7 @@ def told(capsys, monkeypatch):
 
 def test_stats_show_problems_and_numbers(afternoon, told):
     said = told()
-    assert "Ready 74 (3 min)  Running 9 (9/30)  Scheduled 23  Dead 12  Workers 3" in said
+    assert "Ready 74 (3 min)  Running 9 (9/30)  Scheduled 0  Dead 12  Workers 3\nRetrying 23" in said
     assert "! Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing.\n" in said
     assert re.search(r"\nreports +14 +paused +[\d.]+ +0 ", said)
     assert re.search(r"\nbox6-77 +LATE +0/10 +0 +11 min", said)

@@ -83,7 +83,7 @@ def _ids_without_row(alias: str, rows: Sequence[Any]) -> set[int]:
 def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
     """Return the tasks with these ids, keyed by id. Deleted tasks are omitted."""
     tasks = Task.objects.using(alias).only("id", "state", "enqueued_at", "function", "error_fingerprint")
-    return tasks.annotate(shown_state=shown_state()).in_bulk({id_ for id_ in ids if id_ is not None})
+    return dict(tasks.annotate(shown_state=shown_state()).in_bulk({id_ for id_ in ids if id_ is not None}))
 
 
 def _missing_functions(functions: Iterable[str]) -> set[str]:
