@@ -59,6 +59,15 @@ def clean_text(text: str, *, max_bytes: int) -> str:
     return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
 
 
+def clean_guarded_text(text: str, *, max_bytes: int) -> str:
+    """Like `clean_text()`, but drop the end if not everyone may see it."""
+    data = storable(text).encode()
+    if len(data) <= max_bytes or not (OUTPUT_HEADING.search(text) or QUOTED_FAILURE.search(text)):
+        return clean_text(text, max_bytes=max_bytes)
+    head = data[: max_bytes - len(_omission_notice(len(data)))].decode("utf-8", "ignore")
+    return head + _omission_notice(len(data) - len(head.encode()))
+
+
 def describe_exception(exc: BaseException, *, max_bytes: int, scrub: Callable[[str], str] = str) -> Error:
     """Describe an exception for the task's history.
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from django.utils import timezone
 
-from django_dhara.encoding.tracebacks import clean_text
+from django_dhara.encoding.tracebacks import clean_guarded_text
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.signals import current_run
 from django_dhara.states import Outcome
@@ -33,7 +33,7 @@ def warn_after_commit(run: Run, outcome: Outcome) -> None:
 
 
 def new_warning(kind: WarningKind, message: str) -> TaskWarning:
-    return TaskWarning(kind.value, clean_text(message, max_bytes=MAX_MESSAGE_BYTES), timezone.now())
+    return TaskWarning(kind.value, clean_guarded_text(message, max_bytes=MAX_MESSAGE_BYTES), timezone.now())
 
 
 def report(run: Run, warning: TaskWarning) -> None:

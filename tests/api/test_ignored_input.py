@@ -6,9 +6,9 @@ import pytest
 
 from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.models import Override, Task
-from tests.api.test_input import ROUTES, fields_of
 from tests.support.api import BASE, problem, rows
 from tests.support.api_calls import CALLS, NEW, call, scene  # noqa: F401 - a fixture
+from tests.support.api_routes import ROUTES, fields_of
 
 CHANGING = [name for name in ROUTES if CALLS[name][0] != "GET"]
 KEY = {"Idempotency-Key": "order-42"}

@@ -11,30 +11,18 @@ from django.urls import URLPattern
 
 import django_dhara
 from django_dhara.api import body, filters, problems
-from django_dhara.api.openapi import document
 from django_dhara.models import Event, Limit, Queue, Schedule, Task, Token
 from tests.support.admin import a_client
 from tests.support.api import problem, rows
 from tests.support.api_calls import CALLS, NEW, scene  # noqa: F401 - a fixture
+from tests.support.api_routes import ROUTES, fields_of
 
-DESCRIBED = document("/")
-ROUTES = {
-    operation["operationId"]: (path, operation)
-    for path, methods in DESCRIBED["paths"].items()
-    for operation in methods.values()
-}
 TEXTS = [
     "a\0b",
     filters.encode_cursor("a\0b"),
     filters.encode_cursor(f"2030-01-01T00:00+23:00 {uuid4()}"),
     "9999999999 days",
 ]
-
-
-def fields_of(operation):
-    schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
-    names = re.findall(r"schemas/(\w+)", str(schema))
-    return [field for name in names for field in DESCRIBED["components"]["schemas"][name]["properties"]]
 
 
 def requests_of(name, text, ids):

@@ -832,7 +832,7 @@ def test_the_functions_for_responses(rf, caplog):
 @relies_on(
     "Django",
     "django.urls.URLPattern django.urls.get_resolver django.urls.converters.UUIDConverter",
-    "admin/readonly.py admin/registration.py api/body.py contrib/celery/_libraries.py",
+    "admin/readonly.py admin/registration.py api/body.py api/service.py contrib/celery/_libraries.py",
 )
 def test_the_view_of_a_url_pattern_can_be_replaced():
     """Every view of the admin and the API is wrapped, and a check looks for views that need Celery."""
