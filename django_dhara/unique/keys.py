@@ -55,24 +55,27 @@ _IS_BLOCKED_BY_LIMIT = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
 
+#: The rows are looked up one by one. With joins, PostgreSQL may read both tables in full for a few hundred keys.
 _FIND = f"""/* dhara:twins */
 WITH known AS MATERIALIZED (
     SELECT known.key, known.task_id, known.patience, given.until_ended
-    FROM dhara_unique AS known JOIN unnest(%(key)s::bytea[], %(until_ended)s::bool[]) AS given(key, until_ended)
-         ON known.key = given.key
+    FROM unnest(%(key)s::bytea[], %(until_ended)s::bool[]) AS given(key, until_ended),
+         LATERAL (SELECT key, task_id, patience FROM dhara_unique WHERE key = given.key OFFSET 0) AS known
 ),
 alive AS MATERIALIZED (
-    SELECT task.id FROM dhara_task AS task JOIN known ON task.id = known.task_id
-    WHERE task.finished_at IS NULL AND task.id IS DISTINCT FROM %(parent)s::uuid
-      AND CASE WHEN NOT ({_IS_WAITING}) THEN known.until_ended
-               WHEN task.expires_at <= statement_timestamp() THEN false
-               WHEN task.line IS NOT NULL AND {_IS_BLOCKED_BY_LIMIT} THEN true
-               ELSE task.run_at > statement_timestamp() - make_interval(secs => known.patience) END
-    ORDER BY task.id {{lock}}
+    SELECT task.id FROM (SELECT * FROM known ORDER BY task_id OFFSET 0) AS known, LATERAL (
+        SELECT task.id FROM dhara_task AS task
+        WHERE task.id = known.task_id AND task.finished_at IS NULL AND task.id IS DISTINCT FROM %(parent)s::uuid
+          AND CASE WHEN NOT ({_IS_WAITING}) THEN known.until_ended
+                   WHEN task.expires_at <= statement_timestamp() THEN false
+                   WHEN task.line IS NOT NULL AND {_IS_BLOCKED_BY_LIMIT} THEN true
+                   ELSE task.run_at > statement_timestamp() - make_interval(secs => known.patience) END
+        OFFSET 0 {{lock}}) AS task
 )
 SELECT known.key, known.task_id, alive.id IS NOT NULL, coalesce({_IS_WAITING}, false),
        known.patience, task.expires_at IS NOT NULL, task.started_at, task.metadata::text
-FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS task ON task.id = known.task_id
+FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN LATERAL (
+    SELECT state, started_at, expires_at, metadata FROM dhara_task WHERE id = known.task_id OFFSET 0) AS task ON true
 """
 
 

@@ -22,7 +22,7 @@ SELECT gen_random_uuid(), 'default', 'test.long',
     jsonb_build_object('args', '[]'::jsonb, 'kwargs', jsonb_build_object('product', mod(n, %(keys)s), 'price', n)),
     '{}', now() - interval '2 hours' + n / 2 * interval '1 s', now() + interval '1 day'
 FROM generate_series(1, %(count)s) AS n"""
-ROWS_READ = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables WHERE relname = 'dhara_event'"
+ROWS_READ = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables WHERE relname ~ '_(event|unique)$'"
 
 
 @task
@@ -47,7 +47,7 @@ def test_ten_times_the_events_read_at_most_fifteen_times_the_rows(subscriber, mo
     monkeypatch.setattr(topics, "BATCH", 50)
     counts = []
     for count in 50, 500:
-        execute("TRUNCATE dhara_event")
+        execute("TRUNCATE dhara_event, dhara_unique")
         execute(FILL, count=count, keys=count)
         before = rows_read()
         assert replay(PRICED, subscriber, since=DAY) == count
