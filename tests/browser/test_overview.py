@@ -39,7 +39,7 @@ def test_the_overview_fits_its_window(browse, afternoon, picture, accessible, si
 
 @pytest.mark.slow
 def test_the_docs_have_their_picture_of_the_overview(browse, afternoon, picture):
-    with browse() as page:
+    with browse({"width": 1440, "height": 1060}) as page:
         page.goto(OVERVIEW)
         picture(page, "overview", whole=False)
 
