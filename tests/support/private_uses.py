@@ -63,7 +63,7 @@ DOCUMENTED_IMPORTS = r"""
     django\.db\.models\.(expressions\.\w+|fields\.json\.KT|functions\.\w+|lookups\.\w+)
     django\.(forms\.widgets|middleware\.csrf|template\.(defaultfilters|loader|response)|views\.decorators\.\w+)\.\w+
     (django\.tasks|django_tasks)(\.backends\.base|\.base|\.exceptions|\.signals)?\.\w+
-    django\.urls\.(NoReverseMatch|include|path|re_path|reverse)
+    django\.urls\.(NoReverseMatch|include|path|re_path|register_converter|reverse)
     django\.utils\.(dateparse|encoding|formats|html|safestring|timezone|translation)(\.\w+)?
     django\.utils\.(cache\.(add_never_cache_headers|patch_vary_headers)|functional\.cached_property)
     django\.utils\.(log\.(AdminEmailHandler|RequireDebug\w+)|module_loading\.import_string)
