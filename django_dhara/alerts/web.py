@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from contextvars import Context
+from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from time import time
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import quote, unquote, unquote_to_bytes, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
-
-from django.utils.http import parse_http_date_safe
 
 from django_dhara import __version__
 from django_dhara.humanize import escape_invisible
@@ -77,5 +76,10 @@ def _read_reason(response: HTTPError, secrets: list[str]) -> str:
 
 
 def _parse_retry_after(value: str) -> float:
-    seconds = float(value) if re.fullmatch(r"\d+(\.\d+)?", value) else (parse_http_date_safe(value) or 0) - time()
+    """Return the seconds to wait. The header is a number or a date; if it is neither, the usual pauses apply."""
+    try:
+        is_number = re.fullmatch(r"\d+(\.\d+)?", value)
+        seconds = float(value) if is_number else parsedate_to_datetime(value).timestamp() - time()
+    except (ValueError, OverflowError):
+        return 0.0
     return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)
