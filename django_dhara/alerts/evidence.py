@@ -52,7 +52,24 @@ def works_again(minutes: Sequence[Runs]) -> bool:
 
 def awaits_retry(database: str, function: str) -> bool:
     terms = search.parse("is:retrying -is:waiting").replaced("function", search.Value(function, exact=True))
-    return bool(search.page(database, terms, size=1).ids)
+    page = search.page(database, terms, size=1)
+    return bool(page.ids) or not page.looked.complete
+
+
+def awaits_next_outcome(database: str, incident: Incident) -> bool:
+    """Return whether a schedule's newest task is unfinished, and the one before it is dead."""
+    return bool(sql.on(database)(_AWAITS_OUTCOME, {"backend": incident.backend, "function": incident.function}))
+
+
+_AWAITS_OUTCOME = """/* dhara:alert_schedule */
+SELECT 1 FROM dhara_schedule AS schedule
+WHERE backend = %(backend)s AND function = %(function)s AND paused_at IS NULL
+  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = last_task_id)
+  AND coalesce((SELECT task.state FROM dhara_slot AS slot JOIN dhara_task AS task ON task.id = slot.task_id
+                WHERE slot.schedule_id = schedule.id AND task.finished_at IS NOT NULL
+                ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'
+LIMIT 1
+"""
 
 
 # No index leads from a function to its attempts, so only the newest are read.

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 from datetime import timedelta
-from hashlib import sha256
 from typing import Any
 
-import psycopg
 from django.db import connections, transaction
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
@@ -24,8 +22,6 @@ MAX_PAUSE_SECONDS = 600
 LEASE = timedelta(minutes=3)
 #: A message that could not be delivered for this long is dropped.
 MAX_AGE = timedelta(days=1)
-#: The least time between two requests of a heartbeat URL. healthchecks.io takes at most five a minute.
-HEARTBEAT_GAP_SECONDS = 15.0
 
 #: If two checks overlap, only the first to finish counts.
 _ADD = """/* dhara:alert_add */
@@ -47,7 +43,7 @@ def add(alert: Alert, state: dict[str, Any], previous: dict[str, Any]) -> None:
 
 def find_due_channels(database: str) -> set[str]:
     """Drop the messages that are too old, and return the channels for which a message is due."""
-    messages = AlertMessage.objects.using(database).exclude(channel="heartbeat")
+    messages = AlertMessage.objects.using(database)
     if count := messages.filter(created_at__lt=Now() - MAX_AGE).delete()[0]:
         log_lines.ALERT_DROPPED.log(count=count)
     return set(messages.filter(due_at__lte=Now()).values_list("channel", flat=True))
@@ -102,23 +98,3 @@ def _send(database: str, channel: str, content: dict[str, Any]) -> Exception | N
         return error
     log_lines.ALERT_SENT.log(channel=channel, began=len(began), ended=len(ended))
     return None
-
-
-# Each heartbeat URL has one row, which says when it may be requested again. Its id is negative, unlike a message's.
-_HEARTBEAT_TURN = """/* dhara:heartbeat_turn */
-INSERT INTO dhara_alert AS turn (id, channel, content, due_at)
-SELECT %(id)s, 'heartbeat', '{}', statement_timestamp() + make_interval(secs => %(pause)s)
-WHERE NOT EXISTS (SELECT FROM dhara_alert WHERE id = %(id)s AND due_at > statement_timestamp())
-ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at, created_at = excluded.created_at
-WHERE turn.due_at <= statement_timestamp()
-RETURNING true
-"""
-
-
-def take_heartbeat_turn(execute: sql.Execute, url: str) -> bool:
-    """Return whether this process may request the URL now, because no other one has just done so."""
-    id_ = -1 - int.from_bytes(sha256(url.encode()).digest()[:7])
-    try:
-        return bool(execute(_HEARTBEAT_TURN, {"id": id_, "pause": HEARTBEAT_GAP_SECONDS}))
-    except psycopg.errors.UndefinedTable:  # heartbeats also work on tables that are older than alerts
-        return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from itertools import groupby
 from threading import Event, Thread
 from time import monotonic
@@ -20,6 +21,8 @@ from django_dhara.telemetry import log_lines
 #: How often a worker requests the heartbeat URL, and how long it waits before the first time. A worker that crashes
 #: right after each start must not count as alive.
 HEARTBEAT_SECONDS, FIRST_HEARTBEAT_SECONDS = 60.0, 10.0
+#: The least time between two requests of a heartbeat URL. healthchecks.io takes at most five a minute.
+HEARTBEAT_GAP_SECONDS = 15.0
 #: How long a process that is about to exit waits for a check or a message.
 FINISH_SECONDS = 3.0
 #: An unhealthy worker's check would probably fail, so it only takes a turn after this many have been missed.
@@ -134,8 +137,26 @@ class Heartbeat(_ThreadedService):
         if not self._is_healthy():
             self.due_at = monotonic() + FIRST_HEARTBEAT_SECONDS
             return
-        self.due_at = monotonic() + outbox.HEARTBEAT_GAP_SECONDS  # the other worker's request may fail
-        if not (self._is_burst or outbox.take_heartbeat_turn(execute, self._url)):
+        self.due_at = monotonic() + HEARTBEAT_GAP_SECONDS  # the other worker's request may fail
+        if not (self._is_burst or _take_heartbeat_turn(execute, self._url)):
             return
         self.due_at = monotonic() + HEARTBEAT_SECONDS
         self._start("heartbeat", partial(web.request, self._url))
+
+
+#: A time in the future means that the server's clock was set back.
+_HEARTBEAT_TURN = """/* dhara:heartbeat_turn */
+INSERT INTO dhara_heartbeat AS turn (id, requested_at) VALUES (%(id)s, statement_timestamp())
+ON CONFLICT (id) DO UPDATE SET requested_at = excluded.requested_at
+WHERE abs(extract(epoch FROM excluded.requested_at - turn.requested_at)) >= %(gap)s
+RETURNING true
+"""
+
+
+def _take_heartbeat_turn(execute: Execute, url: str) -> bool:
+    """Return whether this process may request the URL now, because no other one has just done so."""
+    id_ = int.from_bytes(sha256(url.encode()).digest()[:7])
+    try:
+        return bool(execute(_HEARTBEAT_TURN, {"id": id_, "gap": HEARTBEAT_GAP_SECONDS}))
+    except (psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
+        return True  # heartbeats go on during the upgrade that adds the table

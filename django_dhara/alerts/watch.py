@@ -83,6 +83,7 @@ def check(database: str) -> None:
     tracker = Tracker(state, turn, after=settings.alert_after_seconds, clear=settings.alert_clear_seconds)
     problems = {each.key: each for each in _find_problems(database, overview, turn)}
     problems |= {each.key: each for each in _review_failures(database, overview, problems, tracker.announced)}
+    problems |= {each.key: each for each in _review_schedules(database, problems, tracker.announced)}
     levels = LEVELS[: LEVELS.index(settings.alert_level) + 1]
     tracker.see([each for each in problems.values() if each.level in levels], partial(_may_last, overview, problems))
     began = [
@@ -127,6 +128,14 @@ def _review_failures(
         if is_listed or evidence.works_again(minutes):
             continue
         if minutes or _read(database, partial(evidence.awaits_retry, database, each.function)) is not False:
+            yield replace(each, ended_at=None)
+
+
+def _review_schedules(database: str, problems: dict[str, Incident], announced: list[Incident]) -> Iterator[Incident]:
+    """Yield the dying schedules that the overview leaves out only because their next task has not ended yet."""
+    for each in announced:
+        is_unlisted = each.kind == "schedule_dead" and each.key not in problems
+        if is_unlisted and _read(database, partial(evidence.awaits_next_outcome, database, each)) is not False:
             yield replace(each, ended_at=None)
 
 

@@ -96,6 +96,12 @@ _OPTION_VALUE = re.compile(
 )
 
 
+#: Finds a word that makes a name a time or a condition, whatever its value is.
+_QUALIFIER = re.compile(
+    r"\b(after|at|before|delay|duration|except|exclude|for|if|in|only|unless|until)\b", re.IGNORECASE
+)
+
+
 def declare_names(names: Iterable[str]) -> None:
     _known_names.update(map(_stem, names))
 
@@ -149,7 +155,8 @@ def _is_note(name: str, value: Any) -> bool:
     if name == "type" and value.isalpha():  # a word such as "manual", unless a function has that name
         registry.try_discover()
         return all(value != path.rpartition(".")[2] for _, _, path in registry.loaded())
-    return _stem(name) not in _known_names and not _OPTION_VALUE.fullmatch(value)
+    words = re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)
+    return not (_stem(name) in _known_names or _QUALIFIER.search(words) or _OPTION_VALUE.fullmatch(value))
 
 
 def _as_text(value: Any) -> str:

@@ -155,9 +155,8 @@ def _apply_idempotency_key(header: str, body: BaseModel | None) -> None:
     """Make the header the key of a new task. Reject it if the request could take effect twice."""
     key = header[1:-1] if header[0] == header[-1] == '"' else header
     if isinstance(body, NewTask):
-        if body.idempotency_key not in (None, key):
-            raise Problem("invalid", "The header differs from `idempotency_key`. Send only one.", field=_KEY_HEADER)
-        body.idempotency_key = key
+        if body.idempotency_key is None:  # a key in the body already makes the request safe to repeat
+            body.idempotency_key = key
     elif not (isinstance(body, NewTasks) and all(task.idempotency_key for task in body.tasks)):
         remedy = "Give each task an `idempotency_key`." if isinstance(body, NewTasks) else "Leave the header out."
         detail = f"This endpoint cannot recognize a repeated request by its {_KEY_HEADER}. {remedy}"

@@ -302,11 +302,11 @@ def _check_backport() -> Iterator[CheckMessage]:
 def _check_driver() -> Iterator[CheckMessage]:
     is_installed = sys.modules["psycopg2"] if "psycopg2" in sys.modules else find_spec("psycopg2")
     if is_installed:
-        yield Warning(
+        yield Info(
             "psycopg2 is installed, but Django uses psycopg 3 for all queries, because Dhara has installed that too.",
             hint="In raw SQL, change `IN %s` to `= ANY(%s)` with a list, and replace your imports of psycopg2. Then "
             "uninstall psycopg2, or silence this check if something else needs it.",
-            id="dhara.W028",
+            id="dhara.I003",
         )
 
 
@@ -467,7 +467,7 @@ def _check_search_path(database: str) -> Iterator[CheckMessage]:
             f"({path}). `migrate` creates all tables again, empty.",
             hint=f"If those tables belong to this site, add {schema} to the end of the search_path, and drop any "
             "empty copies that `migrate` has made.",
-            id="dhara.W029",
+            id="dhara.W028",
         )
 
 

@@ -348,7 +348,8 @@ def _replay_batch(batches: _Batches, subscriber: Task, declared: str, alias: str
 
 #: Without these settings, PostgreSQL may read and sort all remaining events for each batch.
 _USE_INDEXES = """/* dhara:replay */
-SELECT set_config('enable_seqscan', %(value)s, true), set_config('enable_sort', %(value)s, true)"""
+SELECT set_config('enable_seqscan', %(value)s, true), set_config('enable_sort', %(value)s, true),
+       set_config('jit', %(value)s, true)"""
 
 
 class _Batches:

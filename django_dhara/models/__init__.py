@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 if not apps.is_installed("django_dhara"):  # clearer than Django's own error about a missing app_label
     raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 
-from django_dhara.models.alerts import AlertMessage, AlertState
+from django_dhara.models.alerts import AlertMessage, AlertState, HeartbeatTurn
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
@@ -59,6 +59,7 @@ __all__ = [
     "Command",
     "Environment",
     "Event",
+    "HeartbeatTurn",
     "Limit",
     "LimitKey",
     "Link",

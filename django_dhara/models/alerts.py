@@ -42,3 +42,18 @@ class AlertMessage(models.Model):
 
     def __str__(self) -> str:
         return f"alert {self.pk} by {self.channel}"
+
+
+class HeartbeatTurn(models.Model):
+    """When a worker last requested a heartbeat URL. The id is a hash of the URL."""
+
+    id = models.BigIntegerField(primary_key=True)
+    requested_at = models.DateTimeField()
+
+    class Meta:
+        db_table = "dhara_heartbeat"
+        default_permissions = ()
+        constraints = (readable("dhara_heartbeat_times", "requested_at"),)
+
+    def __str__(self) -> str:
+        return f"heartbeat of {self.requested_at}"

@@ -23,7 +23,7 @@ from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.conf import find_problems, project
 from django_dhara.database import sql
-from django_dhara.models import AlertMessage, AlertState, Minute, Queue, Schedule, Task, Worker
+from django_dhara.models import AlertMessage, AlertState, HeartbeatTurn, Minute, Queue, Schedule, Task, Worker
 from django_dhara.stats import AttentionItem
 from django_dhara.stats.attention_items import Kind
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
@@ -424,6 +424,16 @@ def test_a_function_that_works_again_is_not_announced_again_when_it_is_idle(webh
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], ["failing"])
 
 
+def test_a_dying_schedule_is_not_resolved_by_the_start_of_its_next_task(webhook):
+    a_schedule(last_task_id=a_task("DEAD").id)
+    for state in "PENDING", "DEAD", "PENDING", "COMPLETED":
+        check()
+        assert (webhook.kinds("began"), webhook.kinds("ended")) == (["dead", "schedule_dead"], [])
+        Schedule.objects.update(last_task_id=a_task(state).id)
+    check()
+    assert webhook.kinds("ended") == ["schedule_dead"]
+
+
 PROBLEMS = {
     "behind": lambda: (a_worker(), a_backlog()),
     "no_workers": a_backlog,
@@ -545,15 +555,14 @@ def test_retry_after_holds_back_all_messages_of_the_webhook(webhook, value, wait
 
 
 def test_workers_take_turns_to_request_each_heartbeat_url(webhook, execute, monkeypatch):
-    monkeypatch.setattr(outbox, "HEARTBEAT_GAP_SECONDS", 600.0)
+    monkeypatch.setattr("django_dhara.alerts.services.HEARTBEAT_GAP_SECONDS", 600.0)
     for rounds in (1, 2):
         for name in "aaaaaab":
             service = Heartbeat(f"{webhook.url}/{name}", is_burst=False)
             service.tick(execute)
             service.finish(execute)
         assert "".join(path[-1] for _, path, _ in webhook.requests) == "ab" * rounds
-        AlertMessage.objects.update(due_at=Now())
-    assert outbox.find_due_channels("default") == set()
+        HeartbeatTurn.objects.update(requested_at=ago(700))
 
 
 @pytest.mark.fast

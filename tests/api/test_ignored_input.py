@@ -22,6 +22,7 @@ NAMES = {name for _, operation in ROUTES.values() for name in (*parameters_of(op
 #: No route takes any of these.
 GUESSES = {"id": "x", "ids[]": "x", "queues": "x", "runAt": "x", "state": "x", "dry-run": "", "cascade": "false"}
 GUESSES |= {"delay": "60", "for": "1h", "resume_at": "2030-01-31T08:00:00Z", "preview": "yes"}
+GUESSES |= {"resumeAt": "tomorrow", "duration": "long", "only": "shop.tasks.mail", "if_status": "PENDING"}
 
 
 def refused(response):
@@ -72,7 +73,7 @@ def test_the_header_is_the_idempotency_key_of_a_new_task(api):
     assert api.post("/tasks", NEW, **KEY).status_code == 201
     assert api.post("/tasks", keyed, **{"Idempotency-Key": '"order-42"'}).status_code == 200
     assert api.post("/tasks/bulk", {"tasks": [keyed]}, **KEY).status_code == 200
-    problem(api.post("/tasks", keyed, **{"Idempotency-Key": "other"}), 400, "Idempotency-Key")
+    assert api.post("/tasks", keyed, **{"Idempotency-Key": "other"}).status_code == 200
     for key in "x" * 300, "a\0b", '""':
         problem(api.post("/tasks", NEW, **{"Idempotency-Key": key}), 400)
     assert Task.objects.get().idempotency_key == "order-42"

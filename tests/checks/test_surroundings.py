@@ -101,7 +101,7 @@ def test_the_inline_backend_warns_if_a_task_enqueues_itself_for_later(settings, 
 def test_an_installed_psycopg2_is_reported(tmp_path, monkeypatch):
     (tmp_path / "psycopg2.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
-    [message] = messages("dhara.W028")
+    [message] = messages("dhara.I003")
     assert "IN %s" in message.hint
 
 
@@ -109,5 +109,5 @@ def test_an_installed_psycopg2_is_reported(tmp_path, monkeypatch):
 def test_a_search_path_that_hides_the_tables_is_reported(db, path, count):
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE SCHEMA app; SET LOCAL search_path = {path}")
-    assert len(messages("dhara.W029", databases=["default"], tags=["database"])) == count
+    assert len(messages("dhara.W028", databases=["default"], tags=["database"])) == count
     assert ("auth_user" in connection.introspection.table_names()) == (not count)
