@@ -135,7 +135,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length and the truncated text of each large column."""
     texts = {name: displayed_text(name) for name in DOCUMENTS}
     truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
-    return with_warnings(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=shown_state())).annotate(
+    return with_warnings(queryset.defer(*LARGE_COLUMNS)).annotate(
         **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.ANNOTATIONS,
