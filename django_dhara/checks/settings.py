@@ -1,11 +1,12 @@
 """System checks. A definite mistake in the settings is an Error; anything that may be intentional is a Warning.
 
-There are six check functions, divided so that no message appears twice:
+There are seven check functions, divided so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks the settings that all aliases share.
 - `check_defaults` names the newer defaults that the project has not adopted, in `check --deploy`.
 - `check_test_backends` reports in-memory backends, in `check --deploy`.
+- `check_probe_redirects` reports probes that `SECURE_SSL_REDIRECT` would redirect, in `check --deploy`.
 - `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`. The former
   also compares the waiting tasks with the code; see `waiting.py`.
@@ -18,6 +19,7 @@ This module must be importable when the app is not installed (E001) and when the
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from difflib import get_close_matches
@@ -32,6 +34,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
+from django.urls import NoReverseMatch, get_script_prefix, reverse
 from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
@@ -65,6 +68,7 @@ def install() -> None:
         register(check_declared)
         register(check_defaults, deploy=True)
         register(check_test_backends, deploy=True)
+        register(check_probe_redirects, deploy=True)
         import_module("django.tasks.checks" if django.VERSION >= (6, 0) else "django_tasks.checks")
 
 
@@ -274,6 +278,21 @@ def check_test_backends(**kwargs: Any) -> list[CheckMessage]:
         for backend in task_backends.all()
         if getattr(backend, "is_for_tests", False)
     ]
+
+
+def check_probe_redirects(**kwargs: Any) -> list[CheckMessage]:
+    """This is not a warning, because probes that use HTTPS are not affected."""
+    if not (settings.SECURE_SSL_REDIRECT and getattr(settings, "ROOT_URLCONF", None)):
+        return []
+    try:
+        path = reverse("dhara_probes:readyz").removeprefix(get_script_prefix())
+    except NoReverseMatch:
+        return []
+    if any(re.search(pattern, path) for pattern in settings.SECURE_REDIRECT_EXEMPT):
+        return []
+    message = f"SECURE_SSL_REDIRECT redirects /{path}. A probe over plain HTTP may take that for success."
+    hint = f"Add r'^{path.removesuffix('readyz')}(livez|readyz)$' to SECURE_REDIRECT_EXEMPT."
+    return [Info(message, hint=hint, id="dhara.I004")]
 
 
 def _check_import_path(setting_path: str, path: str) -> Iterator[CheckMessage]:

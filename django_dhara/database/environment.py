@@ -22,16 +22,17 @@ _SHOULD_READ = """/* dhara:has_environment */
 SELECT has_table_privilege(relation, 'SELECT') OR pg_relation_size(relation) > 0
 FROM to_regclass('dhara_environment') AS relation
 """
-_READ = "/* dhara:environment */ SELECT name FROM dhara_environment WHERE id = 1"
+_READ = "/* dhara:environment */ SELECT name FROM dhara_environment ORDER BY name"
 
 
 def read_name(execute: Execute) -> str | None:
     """Return the stored name, "" if there is none, or None if the table is missing or is unused and unreadable."""
-    return _read_row(execute) if execute(_SHOULD_READ, {})[0][0] else None
+    return _read_names(execute) if execute(_SHOULD_READ, {})[0][0] else None
 
 
-def _read_row(execute: Execute) -> str:
-    return next((name for (name,) in execute(_READ, {})), "")
+def _read_names(execute: Execute) -> str:
+    """Several names mean that one environment's data was loaded over another's. Together, they match neither."""
+    return " + ".join(name for (name,) in execute(_READ, {}))
 
 
 def find_mismatch(execute: Execute, alias: str) -> str:
@@ -94,7 +95,7 @@ class EnvironmentGuard:
         return not self.mismatch
 
     def _check(self) -> None:
-        read = _read_row if self._has_table else read_name
+        read = _read_names if self._has_table else read_name
         self._has_table, self._checked_at = False, monotonic() if self.mismatch else -inf  # in case the read fails
         stored = read(self._execute)
         self._has_table, self._checked_at = stored is not None, monotonic()

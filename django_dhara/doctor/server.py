@@ -276,7 +276,7 @@ ASYNC_CONNECTIONS = ProblemType(
     "it share. When no connection is free, both task functions and web requests fail. The doctor counts the running "
     "workers, or one if there is none. It reads ASYNC_CONCURRENCY and ASYNC_CONNECTIONS from its own settings and "
     "environment.",
-    "Set ASYNC_CONNECTIONS in the backend's OPTIONS to a number that leaves room for your site, such as 10.\n"
+    "Lower ASYNC_CONNECTIONS or CONCURRENCY in the backend's OPTIONS until there is room for your site.\n"
     "See docs/topics/database.md, Connections.",
 )  # fmt: skip
 

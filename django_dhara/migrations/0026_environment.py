@@ -17,8 +17,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name='Environment',
             fields=[
-                ('id', models.IntegerField(primary_key=True, serialize=False)),
-                ('name', models.CharField()),
+                ('name', models.CharField(primary_key=True, serialize=False)),
             ],
             options={
                 'db_table': 'dhara_environment',

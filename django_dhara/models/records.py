@@ -114,10 +114,12 @@ def _keep_own_record(instance: AppliedMigration, raw: bool, using: str, **kwargs
 
 
 class Environment(models.Model):
-    """The environment that this database belongs to. The table has at most one row, which `dhara_adopt` writes."""
+    """The environment that this database belongs to. Only `dhara_adopt` writes it.
 
-    id = models.IntegerField(primary_key=True)
-    name = models.CharField()
+    The name is the key, so that a dump that is loaded over existing tables adds its row instead of being rejected.
+    """
+
+    name = models.CharField(primary_key=True)
 
     class Meta:
         db_table = "dhara_environment"

@@ -66,7 +66,9 @@ def adopt(database: str, name: str, *, is_copy: bool, cancel_tasks: bool, pause_
     """
     canceled = paused = 0
     with transaction.atomic(using=database):
-        Environment.objects.using(database).update_or_create(id=1, defaults={"name": name})
+        Environment.objects.using(database).all().delete()
+        if name:
+            Environment.objects.using(database).create(name=name)
         if is_copy:
             _forget_original(database)
         if cancel_tasks:

@@ -111,3 +111,11 @@ def test_a_search_path_that_hides_the_tables_is_reported(db, path, count):
         cursor.execute(f"CREATE SCHEMA app; SET LOCAL search_path = {path}")
     assert len(messages("dhara.W028", databases=["default"], tags=["database"])) == count
     assert ("auth_user" in connection.introspection.table_names()) == (not count)
+
+
+def test_a_probe_that_is_redirected_to_https_is_reported_until_the_hint_is_followed(settings, client):
+    settings.ROOT_URLCONF, settings.SECURE_SSL_REDIRECT = "django_dhara.probes", True
+    [message] = messages("dhara.I004", include_deployment_checks=True)
+    settings.SECURE_REDIRECT_EXEMPT = [message.hint.split("'")[1]]
+    assert messages("dhara.I004", include_deployment_checks=True) == []
+    assert client.get("/livez").status_code == 200

@@ -22,7 +22,8 @@ from tests.support.webhook import Webhook
 
 WAITS, WORKS = "is doing no work", "can work now"
 COPY, KEEP = ("--tasks=cancel", "--schedules=pause"), ("--tasks=keep", "--schedules=keep")
-RESTORE = "INSERT INTO dhara_environment VALUES (1, 'production') ON CONFLICT (id) DO UPDATE SET name = excluded.name"
+#: As when a dump is loaded over existing tables, a row whose key exists is skipped.
+RESTORE = "INSERT INTO dhara_environment VALUES ('production') ON CONFLICT DO NOTHING"
 
 
 @pytest.fixture
@@ -145,7 +146,7 @@ def test_a_role_needs_the_new_table_only_once_there_is_a_name(database):
 
     database.rows("TRUNCATE dhara_environment; SET ROLE pg_monitor")
     assert find_mismatch(execute, "default") == ""
-    Environment.objects.create(id=1, name="production")
+    Environment.objects.create(name="production")
     with pytest.raises(psycopg.errors.InsufficientPrivilege, match="dhara_environment"):
         find_mismatch(execute, "default")
 
@@ -160,7 +161,7 @@ def test_the_original_cannot_be_taken_from_its_workers(crew, database, adopt):
     worker.kill()  # its row now looks like that in a new copy
     Worker.objects.update(heartbeat_at=timezone.now() + timedelta(hours=1), lease_seconds=1)
     assert "really there" in adopt("", "--unnamed", *COPY)
-    assert (Environment.objects.get().name, database.states(task)) == ("", ["CANCELED"])
+    assert (Environment.objects.count(), database.states(task)) == (0, ["CANCELED"])
     assert Worker.objects.get().stopped_at
 
 

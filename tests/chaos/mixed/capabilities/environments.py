@@ -8,7 +8,7 @@ from django_dhara.worker.claims import ClaimCoordinator
 from tests.chaos.mixed.catalog import IS_IN_A_RUN, occurrence, rule
 from tests.chaos.mixed.records import event
 
-SCHEMA = "INSERT INTO dhara_environment VALUES (1, 'chaos')"
+SCHEMA = "INSERT INTO dhara_environment VALUES ('chaos')"
 #: The number of the claim after which that happens.
 REFUSED_CLAIM = 20
 
@@ -22,7 +22,7 @@ def _install():
             return
         for claim in claims:
             event("foreign claim", id=str(claim.id), lease=claim.lease)
-        with patch.object(environment, "_read_row", return_value="production"):
+        with patch.object(environment, "_read_names", return_value="production"):
             start_runs(self, claims, sent_at)
 
     ClaimCoordinator._start_runs = start_or_refuse
