@@ -19,6 +19,7 @@ from django_dhara.database import sql
 from django_dhara.humanize import format_capped_count, format_number, isolate_name
 from django_dhara.models import Minute, Schedule, Slot, Task
 from django_dhara.operate import fleet
+from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, Overview
 from django_dhara.stats.rules import FAILED_SHARE
 from django_dhara.telemetry.task_warnings import describe_kind
@@ -32,14 +33,38 @@ class Runs(NamedTuple):
 
 
 def read_runs(database: str, functions: Collection[str]) -> dict[str, list[Runs]]:
-    """Return the minutes of the last hour in which each function has run, newest first."""
+    """Return the minutes of the last hour in which each function has run, newest first.
+
+    If a function has recovered within its last minute, the runs since then come first, like a minute of their own.
+    """
     minutes = Minute.objects.using(database).filter(function__in=functions, minute__gt=Now() - timedelta(minutes=61))
     rows: Any = minutes.values_list("function", "minute").annotate(Sum("completed"), bad=Sum(F("failed") + F("lost")))
     runs: dict[str, list[Runs]] = {function: [] for function in functions}
     for function, _minute, *counts in rows.order_by("-minute"):
         if any(counts):
             runs[function].append(Runs(*counts))
+    for function, own in runs.items():
+        if own and all(own[0]) and (count := _count_since_recovery(database, function)):
+            own.insert(0, Runs(count, 0))
     return runs
+
+
+# No index leads from a function to its attempts, so only the newest are read.
+_LAST_ERROR = f"""/* dhara:alert_error */
+SELECT error_class, ended_at
+FROM (SELECT id, task_id, error_class, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {COUNT_LIMIT}) AS run
+WHERE (SELECT function FROM dhara_task WHERE id = run.task_id) = %(function)s ORDER BY id DESC LIMIT 1
+"""
+
+
+def _count_since_recovery(database: str, function: str) -> int:
+    """Count the tasks that have completed since the last error, unless a failed task is left."""
+    if not (rows := sql.on(database)(_LAST_ERROR, {"function": function})):
+        return 0
+    tasks, failed_at, minute = Task.objects.using(database).filter(function=function), rows[0][1], timedelta(minutes=1)
+    if tasks.filter(state=State.DEAD, finished_at__gt=failed_at - minute).exists() or awaits_retry(database, function):
+        return 0
+    return tasks.filter(state=State.COMPLETED, finished_at__range=(failed_at, failed_at + minute)).count()
 
 
 def works_again(minutes: Sequence[Runs]) -> bool:
@@ -50,9 +75,14 @@ def works_again(minutes: Sequence[Runs]) -> bool:
     return not minutes[0].failed or failed < FAILED_SHARE * (completed + failed)
 
 
-def awaits_retry(database: str, function: str) -> bool:
+def _find_retry(database: str, function: str) -> search.Page:
     terms = search.parse("is:retrying -is:waiting").replaced("function", search.Value(function, exact=True))
-    page = search.page(database, terms, size=1)
+    return search.page(database, terms, size=1)
+
+
+def awaits_retry(database: str, function: str) -> bool:
+    """Return whether a failed task may be waiting. In a very long queue, the search cannot rule that out."""
+    page = _find_retry(database, function)
     return bool(page.ids) or not page.looked.complete
 
 
@@ -72,13 +102,6 @@ LIMIT 1
 """
 
 
-# No index leads from a function to its attempts, so only the newest are read.
-_LAST_ERROR = f"""/* dhara:alert_error */
-SELECT error_class FROM (SELECT id, task_id, error_class FROM dhara_attempt ORDER BY id DESC LIMIT {COUNT_LIMIT}) AS run
-WHERE (SELECT function FROM dhara_task WHERE id = run.task_id) = %(function)s ORDER BY id DESC LIMIT 1
-"""
-
-
 def find_error_class(database: str, incident: Incident) -> str:
     """Return the path of the latest error's class, or "" if the problem is not about errors."""
     rows: Any = ()
@@ -86,7 +109,7 @@ def find_error_class(database: str, incident: Incident) -> str:
         rows = sql.on(database)(_LAST_ERROR, {"function": incident.function})
     elif incident.kind in ("dead", "schedule_dead", "upstream_dead"):
         rows = _dead_letters(database, incident).order_by("-finished_at").values_list("error_class")[:1]
-    return next((path for (path,) in rows if path), "")
+    return next((path for path, *_rest in rows if path), "")
 
 
 def _dead_letters(database: str, incident: Incident) -> Any:
@@ -112,7 +135,10 @@ class Ended(NamedTuple):
 def describe_end(ended: Ended) -> str:
     """Say how a problem has ended. Return "" for a kind that only a newer version knows."""
     describe = ENDINGS.get(ended.incident.kind)
-    return describe(ended) if describe else ""
+    text = describe(ended) if describe else ""
+    if ended.incident.kind in ("failing", "dead") and _find_retry(ended.database, ended.incident.function).ids:
+        text += " " + _("Some of its tasks have failed, and are still waiting for a retry.")
+    return text
 
 
 def _describe_backend(ended: Ended) -> str:
@@ -128,7 +154,7 @@ def _describe_queue(ended: Ended) -> str:
     if not any(worker.serves(*key) for worker in ended.overview.alive):
         return _("No task in queue %s needs a worker now, but no worker serves it.") % ended.name
     if ended.incident.kind == "behind":
-        return _("Queue %s has caught up.") % ended.name
+        return _("Queue %s is no longer behind.") % ended.name
     return _("A worker now serves queue %s.") % ended.name
 
 

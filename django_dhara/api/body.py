@@ -98,7 +98,7 @@ _OPTION_VALUE = re.compile(
 
 #: Finds a word that makes a name a time or a condition, whatever its value is.
 _QUALIFIER = re.compile(
-    r"\b(after|at|before|delay|duration|except|exclude|for|if|in|only|unless|until)\b", re.IGNORECASE
+    r"\b(after|at|before|delay|duration|eta|except|exclude|for|if|in|mode|only|unless|until)\b", re.IGNORECASE
 )
 
 
@@ -156,7 +156,8 @@ def _is_note(name: str, value: Any) -> bool:
         registry.try_discover()
         return all(value != path.rpartition(".")[2] for _, _, path in registry.loaded())
     words = re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)
-    return not (_stem(name) in _known_names or _QUALIFIER.search(words) or _OPTION_VALUE.fullmatch(value))
+    stems = {_stem(name), _stem(name).removesuffix("name"), _stem(name).replace("name", "id")}  # as in `queue_name`
+    return not (stems & _known_names or _QUALIFIER.search(words) or _OPTION_VALUE.fullmatch(value))
 
 
 def _as_text(value: Any) -> str:

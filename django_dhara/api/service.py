@@ -132,13 +132,16 @@ def _with_input_checks(function: Callable[..., Any], *, is_repeatable: bool) -> 
             reject_unknown_parameters(request, type(query))
         if request.method != "GET":
             path_values = [str(each) for each in arguments.values() if isinstance(each, str | UUID)]
-            reject = partial(reject_misplaced, path_values=path_values, has_filters=isinstance(body, Selection))
+            has_filters = isinstance(body, Selection) or getattr(query, "key", "") is None  # all keys of a limit
+            reject = partial(reject_misplaced, path_values=path_values, has_filters=has_filters)
             if query is None and request.GET:
                 reject(request.GET, body, read_fields(request), "URL")
             if body is None:
                 reject(read_fields(request), query, request.GET.dict(), "body")
             _reject_preconditions(request)
-            if not is_repeatable and (key := request.headers.get(_KEY_HEADER)):
+            if not is_repeatable and (
+                key := request.headers.get(_KEY_HEADER) or request.headers.get(f"X-{_KEY_HEADER}")
+            ):
                 _apply_idempotency_key(key, body)
         return function(request, **arguments)
 

@@ -77,7 +77,7 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webho
     assert list(Task.objects.values_list("id", flat=True)) == [task.id], "the mail did not go through the queue"
     task.delete()
     check()
-    assert parse(smtp.received[1])["Subject"].startswith("[Django] Resolved: Queue default has caught up.")
+    assert parse(smtp.received[1])["Subject"].startswith("[Django] Resolved: Queue default is no longer behind.")
     assert webhook.posted[1]["ended"][0]["key"] == body["began"][0]["key"]
 
 
@@ -413,6 +413,18 @@ def test_a_function_that_fails_less_and_less_often_is_resolved_only_by_a_complet
     a_minute(completed=3)
     check()
     assert f"Resolved: `{function}` works again. Latest runs: 3 completed, 0 failed." in webhook.posted[1]["text"]
+    assert "still waiting for a retry" in webhook.posted[1]["text"]
+
+
+@pytest.mark.parametrize("state", ["COMPLETED", "PENDING", "DEAD"])
+def test_a_recovery_within_the_minute_of_the_failures_is_noticed(webhook, state):
+    function = a_minute(failed=30, completed=6).function
+    an_attempt(a_task(state, function=function, failures=5), ended_at=ago(20))
+    a_task("COMPLETED", function=function)
+    check()
+    let_minutes_pass(7)
+    assert "failing" in webhook.kinds("began")
+    assert webhook.kinds("ended") == ["failing"] * (state == "COMPLETED")
 
 
 def test_a_function_that_works_again_is_not_announced_again_when_it_is_idle(webhook):

@@ -23,6 +23,7 @@ NAMES = {name for _, operation in ROUTES.values() for name in (*parameters_of(op
 GUESSES = {"id": "x", "ids[]": "x", "queues": "x", "runAt": "x", "state": "x", "dry-run": "", "cascade": "false"}
 GUESSES |= {"delay": "60", "for": "1h", "resume_at": "2030-01-31T08:00:00Z", "preview": "yes"}
 GUESSES |= {"resumeAt": "tomorrow", "duration": "long", "only": "shop.tasks.mail", "if_status": "PENDING"}
+GUESSES |= {"queue_name": "x", "task_name": "x", "eta": "tomorrow", "mode": "dry-run"}
 
 
 def refused(response):
@@ -50,6 +51,10 @@ def test_anything_could_be_a_filter_of_a_bulk_change(api, scene, query):
     problem(api.post(f"/tasks/cancel?{query}", {"status": "PENDING"}), 400, query.partition("=")[0])
 
 
+def test_anything_could_be_the_key_of_a_limit(api, scene):
+    problem(api.post(CALLS["resume_limit"][1].format(**scene), {"customer": "acme"}), 400, "customer")
+
+
 def test_notes_and_repetitions_of_the_path_are_accepted(api, scene):
     assert api.post("/queues/mail/pause", {"queue": "mail", "by": "Ann", "until": None}).status_code == 200
     assert api.post(f"/tasks/{scene['dead']}/retry", {"id": str(scene["dead"]), "args": []}).status_code == 200
@@ -71,6 +76,7 @@ def test_a_request_with_an_idempotency_key_is_refused_or_takes_effect_once(api, 
 def test_the_header_is_the_idempotency_key_of_a_new_task(api):
     keyed = {**NEW, "idempotency_key": "order-42"}
     assert api.post("/tasks", NEW, **KEY).status_code == 201
+    assert api.post("/tasks", NEW, **{"X-Idempotency-Key": "order-42"}).status_code == 200
     assert api.post("/tasks", keyed, **{"Idempotency-Key": '"order-42"'}).status_code == 200
     assert api.post("/tasks/bulk", {"tasks": [keyed]}, **KEY).status_code == 200
     assert api.post("/tasks", keyed, **{"Idempotency-Key": "other"}).status_code == 200

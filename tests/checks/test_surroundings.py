@@ -7,10 +7,13 @@ import pytest
 from django.core.checks import run_checks
 from django.core.management import get_commands, load_command_class
 from django.db import connection
+from django.urls import include, path
 
 from django_dhara import conf, task
 from django_dhara.conf import project
 from django_dhara.testing import InlineBackend
+
+urlpatterns = [path("dhara/", include("django_dhara.probes"))]
 
 
 def messages(id_, **options):
@@ -114,8 +117,8 @@ def test_a_search_path_that_hides_the_tables_is_reported(db, path, count):
 
 
 def test_a_probe_that_is_redirected_to_https_is_reported_until_the_hint_is_followed(settings, client):
-    settings.ROOT_URLCONF, settings.SECURE_SSL_REDIRECT = "django_dhara.probes", True
+    settings.ROOT_URLCONF, settings.SECURE_SSL_REDIRECT = __name__, True
     [message] = messages("dhara.I004", include_deployment_checks=True)
     settings.SECURE_REDIRECT_EXEMPT = [message.hint.split("'")[1]]
     assert messages("dhara.I004", include_deployment_checks=True) == []
-    assert client.get("/livez").status_code == 200
+    assert client.get("/dhara/livez").status_code == 200
