@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 
 from django.conf import settings
@@ -30,13 +30,24 @@ def check_variables() -> Iterator[CheckMessage]:
     for name in sorted(name for name in os.environ if name.upper().startswith("DHARA_")):
         message, key = f"environment variable {name} is ignored.", name.removeprefix("DHARA_")
         if key.lower() in project.KEYS and name.upper() not in project.VARIABLES:
-            if conf.get_env(name) and key not in (getattr(settings, "DHARA", None) or ()):  # the settings may read it
+            if conf.get_env(name) and not _may_be_read_by_settings(key, conf.get_env(name)):
                 yield Warning(message, hint=f"Set DHARA[{key!r}] in your settings.", id="dhara.W003")
         elif name not in _KNOWN and (matches := _find_similar(name.upper())):
             yield Warning(message, hint=f"Did you mean {matches[0]}?", id="dhara.W003")
 
 
+def _may_be_read_by_settings(key: str, value: str) -> bool:
+    """Settings can convert a value in any way, but an address that they have read still appears in the result."""
+    given = getattr(settings, "DHARA", None)
+    if not isinstance(given, Mapping) or key not in given:
+        return False
+    addresses = re.findall(r"[\w.+-]+@[\w.-]+|https?://\S+\w", value)
+    return all(address in str(given[key]) for address in addresses)
+
+
 def _find_similar(name: str) -> list[str]:
+    if name in ("DHARA_ENV", "DHARA_ENVIRONMENT_NAME") and not project.read_with_fallbacks().environment:
+        return ["DHARA_ENVIRONMENT"]
     same_stem = [known for known in _KNOWN if _stem(known) == _stem(name)]
     return get_close_matches(name, same_stem, 1, cutoff=0) or get_close_matches(name, _KNOWN, 1, cutoff=0.9)
 

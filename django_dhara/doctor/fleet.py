@@ -93,8 +93,9 @@ def check_late_workers(case: BackendContext) -> Iterator[Finding]:
 HANGING_CHILDREN = ProblemType(
     "dhara.D076", Severity.ERROR,
     "A worker is unhealthy",
-    "Either its new database connections are refused or read-only, or its child processes are failing to start, "
-    "because an import of the settings, an app or a tasks module fails or has been stuck for several seconds.",
+    "Its new database connections may be refused or read-only, or its ENVIRONMENT may differ from the database's. "
+    "Otherwise its child processes are failing to start, because an import of the settings, an app or a tasks module "
+    "fails or has been stuck for several seconds.",
     "Read the worker's log on {host}. If a child process is stuck, check what it is doing:\n"
     "py-spy dump --pid PID",
 )  # fmt: skip

@@ -20,15 +20,22 @@ def messages(id_, **options):
     return [message for message in run_checks(**options) if message.id == id_]
 
 
-def hints_for(variable):
+def hints_for(variable, value="1"):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(variable, "1")
+        patch.setenv(variable, value)
         return [message.hint for message in messages("dhara.W003", tags=["celery"])]
 
 
 @pytest.mark.parametrize("variable", project.VARIABLES)
 def test_the_variable_of_a_setting_is_known(variable):
     assert (hints_for(variable), hints_for(variable[:-1])) == ([], [f"Did you mean {variable}?"])
+
+
+def test_a_variable_that_the_settings_have_not_read_is_reported(settings):
+    assert hints_for("DHARA_ENV") == ["Did you mean DHARA_ENVIRONMENT?"]
+    settings.DHARA = {"ENVIRONMENT": "1", "ALERT_EMAILS": ["ops@example.com", "dev@example.com"]}
+    assert hints_for("DHARA_ENV") == hints_for("DHARA_ALERT_EMAILS", "dev@example.com,ops@example.com") == []
+    assert hints_for("DHARA_ALERT_EMAILS", "qa@example.com") == ["Set DHARA['ALERT_EMAILS'] in your settings."]
 
 
 def flags_and_variables():
