@@ -75,15 +75,14 @@ def works_again(minutes: Sequence[Runs]) -> bool:
     return not minutes[0].failed or failed < FAILED_SHARE * (completed + failed)
 
 
-def _find_retry(database: str, function: str) -> search.Page:
-    terms = search.parse("is:retrying -is:waiting").replaced("function", search.Value(function, exact=True))
-    return search.page(database, terms, size=1)
-
-
 def awaits_retry(database: str, function: str) -> bool:
-    """Return whether a failed task may be waiting. In a very long queue, the search cannot rule that out."""
-    page = _find_retry(database, function)
-    return bool(page.ids) or not page.looked.complete
+    terms = search.parse("is:retrying -is:waiting").replaced("function", search.Value(function, exact=True))
+    page = search.page(database, terms, size=1)
+    if page.ids or page.looked.complete:
+        return bool(page.ids)
+    # The search has read only a part of a very long queue. Each of these conditions has an index.
+    failed = Task.objects.using(database).filter(function=function, failures__gt=0)
+    return failed.filter(state=State.PENDING, lost=0).exists() or failed.filter(state=State.HELD, awaits=None).exists()
 
 
 def awaits_next_outcome(database: str, incident: Incident) -> bool:
@@ -95,9 +94,9 @@ _AWAITS_OUTCOME = """/* dhara:alert_schedule */
 SELECT 1 FROM dhara_schedule AS schedule
 WHERE backend = %(backend)s AND function = %(function)s AND paused_at IS NULL
   AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = last_task_id)
-  AND coalesce((SELECT task.state FROM dhara_slot AS slot JOIN dhara_task AS task ON task.id = slot.task_id
-                WHERE slot.schedule_id = schedule.id AND task.finished_at IS NOT NULL
-                ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD'
+  AND (SELECT task.state FROM dhara_slot AS slot JOIN dhara_task AS task ON task.id = slot.task_id
+       WHERE slot.schedule_id = schedule.id AND task.finished_at IS NOT NULL
+       ORDER BY slot.slot DESC LIMIT 1) = 'DEAD'
 LIMIT 1
 """
 
@@ -136,7 +135,7 @@ def describe_end(ended: Ended) -> str:
     """Say how a problem has ended. Return "" for a kind that only a newer version knows."""
     describe = ENDINGS.get(ended.incident.kind)
     text = describe(ended) if describe else ""
-    if ended.incident.kind in ("failing", "dead") and _find_retry(ended.database, ended.incident.function).ids:
+    if ended.incident.kind in ("failing", "dead") and awaits_retry(ended.database, ended.incident.function):
         text += " " + _("Some of its tasks have failed, and are still waiting for a retry.")
     return text
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial, wraps
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, TypeVar
 from uuid import UUID
 
 from django.http import HttpRequest
@@ -113,7 +113,7 @@ def endpoint(
 
 def _declare_input(function: Callable[..., Any]) -> None:
     """Record the names that an endpoint takes, so that no other endpoint ignores them."""
-    for name, annotation in get_type_hints(function).items():
+    for name, annotation in compat.get_annotations(function).items():
         if name not in ("request", "response", "return"):
             declare_names(getattr(annotation, "model_fields", [name]))
 

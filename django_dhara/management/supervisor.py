@@ -17,7 +17,7 @@ from time import monotonic
 
 from django.utils import autoreload
 
-from django_dhara.health.heartbeat_file import HeartbeatFile
+from django_dhara.health.heartbeat_file import HeartbeatFile, read_problem
 from django_dhara.run import hangup, stacks
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import Worker
@@ -129,6 +129,7 @@ class Supervisor:
             self._forward_signals()
             self._workers = [worker for worker in self._workers if self._attend(worker)]
             if not any(map(self._is_hung, self._workers)):
+                self._heartbeat.report("; ".join(filter(None, map(self._read_problem, self._workers))))
                 self._heartbeat.beat()
             time.sleep(POLL_SECONDS if self._workers else 0)
 
@@ -171,6 +172,13 @@ class Supervisor:
         if code not in (0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP) or (code and not self._signals):
             self._exit_code = 1
         return False
+
+    def _read_problem(self, worker: _WorkerProcess) -> str:
+        """Say why a worker cannot run tasks, or return "" if it can."""
+        if not (path := self._worker_heartbeats.get(worker.backend)):
+            return ""
+        problem = read_problem(Path(path)) if worker.process else "is not running"
+        return problem and f"{worker.backend}: {problem}"
 
     def _is_hung(self, worker: _WorkerProcess) -> bool:
         if worker.process and (path := self._worker_heartbeats.get(worker.backend)):

@@ -382,6 +382,7 @@ class Worker:
         self._runs.resume()
         self._claims.reset()
         self._prober.reconnected()
+        self.heartbeat_file.report(self._guard.mismatch or self._prober.problem)
 
     def _on_environment(self) -> None:
         self._on_health()
@@ -402,6 +403,8 @@ class Worker:
         self._runs.suspend()
         self._reports.refuse_starts()
         self._connector.lost(error)
+        if not self._connector.is_registered:
+            self.heartbeat_file.report("has not been able to use the database yet")
         self._prober.disconnected(error)
 
     # --------------------------------------------------------------------------------------------------------- stopping

@@ -6,6 +6,7 @@ import sys
 from datetime import timedelta
 from io import StringIO
 from typing import get_args
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -23,7 +24,7 @@ from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.conf import find_problems, project
 from django_dhara.database import sql
-from django_dhara.models import AlertMessage, AlertState, HeartbeatTurn, Minute, Queue, Schedule, Task, Worker
+from django_dhara.models import AlertMessage, AlertState, HeartbeatTurn, Minute, Queue, Schedule, Slot, Task, Worker
 from django_dhara.stats import AttentionItem
 from django_dhara.stats.attention_items import Kind
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
@@ -437,13 +438,23 @@ def test_a_function_that_works_again_is_not_announced_again_when_it_is_idle(webh
 
 
 def test_a_dying_schedule_is_not_resolved_by_the_start_of_its_next_task(webhook):
-    a_schedule(last_task_id=a_task("DEAD").id)
-    for state in "PENDING", "DEAD", "PENDING", "COMPLETED":
+    schedule = a_schedule()
+    for state in "DEAD", "DEAD", "COMPLETED":
+        task = a_task()
+        Slot.objects.create(schedule_id=schedule.id, task_id=task.id, slot=Now(), outcome="STARTED")
+        Schedule.objects.update(last_task_id=task.id)
         check()
-        assert (webhook.kinds("began"), webhook.kinds("ended")) == (["dead", "schedule_dead"], [])
-        Schedule.objects.update(last_task_id=a_task(state).id)
-    check()
+        assert webhook.kinds("ended") == []
+        Task.objects.filter(id=task.id).update(state=state, finished_at=Now())
+        check()
+    assert webhook.kinds("began") == ["dead", "schedule_dead"]
     assert webhook.kinds("ended") == ["schedule_dead"]
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_a_retry_is_looked_for_beyond_the_window_of_a_search(monkeypatch, failures):
+    monkeypatch.setattr(evidence.search, "page", Mock(return_value=Mock(ids=[], looked=Mock(complete=False))))
+    assert evidence.awaits_retry("default", a_task(failures=failures).function) == bool(failures)
 
 
 PROBLEMS = {

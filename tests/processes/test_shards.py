@@ -136,6 +136,19 @@ def test_a_crashed_shard_and_a_killed_worker_lose_nothing_and_stop_no_other_shar
         assert server.database.rows("SELECT task::text FROM app_effect ORDER BY 1") == notes
 
 
+def test_a_copy_is_not_ready_until_all_its_shards_are_adopted(crew, servers, tmp_path):
+    beat, env = tmp_path / "beat", {"DHARA_ENVIRONMENT": "staging"}
+    for server in servers.values():
+        server.database.rows("INSERT INTO dhara_environment VALUES ('production')")
+        server.database.add("count", "mail")
+    command = crew.run("dhara_worker", "--no-schedule", f"--heartbeat-file={beat}", **env)
+    until(lambda: beat.exists() and beat.read_text().count("'production'") == len(servers), 60)
+    assert crew.run("dhara_adopt", "--tasks=cancel", "--schedules=pause", **env).ends(60) == 0
+    until(lambda: "unhealthy" not in beat.read_text(), 60)
+    assert [server.database.states() for server in servers.values()] == [{"CANCELED"}] * len(servers)
+    assert command.stop(60) == 0
+
+
 def test_a_frozen_shard_delays_no_worker_lookup_or_start(crew, servers):
     with frozen(servers["home"]):  # this is also Django's default database
         command = start(crew, servers, shards=["eu", "us"])

@@ -74,6 +74,14 @@ def test_a_duty_runs_and_wakes_the_loop_only_if_it_has_what_it_needs(worker, is_
     assert (calls, worker._next_due_at()) == (ticks.split(), due_at)
 
 
+def test_a_worker_is_unhealthy_until_it_has_once_been_able_to_use_the_database(worker):
+    worker.heartbeat_file, worker._leases, worker._guard = Mock(), Mock(), Mock(mismatch="")
+    worker._connector.is_registered = False
+    worker._on_disconnected(Disconnected())
+    worker._on_reconnected()
+    assert [bool(call.args[0]) for call in worker.heartbeat_file.report.mock_calls] == [True, False]
+
+
 def test_a_full_worker_exits_cleanly_even_if_it_has_handed_back_all_its_tasks(worker, monkeypatch):
     """The children that it has started for suspects still use memory."""
     monkeypatch.setattr("django_dhara.health.memory.resident", lambda children: 10**9)
