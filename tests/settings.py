@@ -48,7 +48,7 @@ if "DHARA_TEST_DB" in os.environ:
 FORCE_SCRIPT_NAME = os.environ.get("DHARA_TEST_SCRIPT_NAME")
 if context := os.environ.get("DHARA_TEST_DECIMALS"):
     (decimal.DefaultContext if context == "default" else decimal.getcontext()).prec = 12
-if "COVERAGE_PROCESS_START" in os.environ:
+if "COVERAGE_PROCESS_START" in os.environ and hasattr(signal, "SIGXCPU"):  # the imitation of Windows lacks it
     # Sent in place of SIGKILL when a test ends. coverage.py has patched `_exit()` to save its data first.
     signal.signal(signal.SIGXCPU, lambda *_: os._exit(128 + signal.SIGKILL))
     from tests.coverage_saves import protect_saves

@@ -113,9 +113,9 @@ def endpoint(
 
 def _declare_input(function: Callable[..., Any]) -> None:
     """Record the names that an endpoint takes, so that no other endpoint ignores them."""
-    for name, annotation in compat.get_annotations(function).items():
-        if name not in ("request", "response", "return"):
-            declare_names(getattr(annotation, "model_fields", [name]))
+    for name, parameter in compat.signature(function).parameters.items():
+        if name not in ("request", "response"):
+            declare_names(getattr(parameter.annotation, "model_fields", [name]))
 
 
 declare_names(Payload.model_fields)  # the endpoints declare a payload as a plain object

@@ -22,9 +22,9 @@ def form_batches_regardless_of_load():
     lock = threading.Lock()
 
     def locked(method):
-        def call(*args):
+        def call(*args, **kwargs):
             with lock:
-                return method(*args)
+                return method(*args, **kwargs)
 
         return call
 

@@ -215,7 +215,7 @@ def test_counts_the_connections_of_roles_that_it_cannot_see(patient, stranger):
     assert found[0].what.startswith("4 of 4 connections are used (the connection limit of database")
 
 
-def test_reports_a_pooler_and_its_effect_on_notifications(patient, database, pooler):
+def test_reports_a_pooler_and_its_effect_on_notifications(patient, database, pooler, settings):
     with an_alias("pooled", HOST="127.0.0.1", PORT=str(pooler.port), ENGINE="django.db.backends.postgresql", OPTIONS={},
                   NAME=database.parameters["dbname"], USER=database.parameters["user"]):  # fmt: skip
         options = {"DATABASE": "pooled", **patient.options}
@@ -224,6 +224,14 @@ def test_reports_a_pooler_and_its_effect_on_notifications(patient, database, poo
         options["LISTEN_DSN"] = psycopg.conninfo.make_conninfo(**database.parameters)
         ids = {finding.id for finding in examine([DharaBackend("default", {"OPTIONS": options})])}
         assert ids & {"dhara.D021", "dhara.D022"} == {"dhara.D021"}
+        settings.DHARA = {"PRIVATE_SESSIONS": ["pooled"]}
+        ids = {finding.id for finding in examine([DharaBackend("default", {"OPTIONS": options})])}
+        assert ids & {"dhara.D021", "dhara.D126"} == {"dhara.D126"}
+
+
+def test_reports_a_database_that_this_environment_has_not_adopted(patient, settings):
+    settings.DHARA = {"ENVIRONMENT": "staging"}
+    assert "dhara_adopt" in patient.has("dhara.D127").what
 
 
 def test_reports_an_unreachable_listen_dsn(patient):
