@@ -90,12 +90,12 @@ def _check_names_are_free(task: Task) -> None:
 
 
 def _remember(path: str, task: DjangoTask) -> None:
-    _tasks[path] = task
     matching_paths, other_paths = (
         (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
     )
     matching_paths.update([path, *names_of(task)])
     other_paths.difference_update([path, *names_of(task)])
+    _tasks[path] = task  # last, because another thread may run the task at once, and must know whether it is async
 
 
 def paths() -> Iterator[str]:

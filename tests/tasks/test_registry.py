@@ -149,3 +149,16 @@ def test_a_function_redefined_as_async_is_removed_from_the_plain_paths(module, m
     exec("@task\nasync def work(): ...", sys.modules["changing"].__dict__)
     assert registry.async_paths == {"changing.work"}
     assert not registry.plain_paths
+
+
+def test_a_task_is_known_to_be_async_before_another_thread_can_find_it(monkeypatch):
+    class Tasks(dict):
+        def __setitem__(self, path, task):
+            seen.append(path in registry.async_paths)
+
+    seen, path = [], "tests.app.tasks.acount"
+    found = registry.resolve(path)
+    monkeypatch.setattr(registry, "_tasks", Tasks())
+    monkeypatch.setattr(registry, "async_paths", set())
+    registry.register(found)
+    assert seen == [True]

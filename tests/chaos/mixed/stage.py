@@ -71,6 +71,8 @@ class MixedStage(Stage):
             missed = Verdict([], verdict.hits(e), self.floors).missed
             self.plan.write_missing(missed)
             return not missed
+        if "rate" in broken:  # the usual mix of actions rarely has enough tasks to exceed one
+            self.plan.write_missing([RATE_REACHED])
         return any(any(rule(e)) for rule, name in catalog.RULES.items() if name in broken)
 
     def _is_overloaded(self):
