@@ -42,6 +42,15 @@ def rows_read():
     return execute(ROWS_READ)[0][0]
 
 
+@pytest.fixture
+def unchanged_statistics():
+    """Once autovacuum has analyzed a few hundred keys, PostgreSQL rightly prefers their few pages to the index."""
+    execute("ALTER TABLE dhara_unique SET (autovacuum_enabled = off)")
+    yield
+    execute("ALTER TABLE dhara_unique RESET (autovacuum_enabled)")
+
+
+@pytest.mark.usefixtures("unchanged_statistics")
 @pytest.mark.parametrize("subscriber", [record, show], ids=["plain", "replace"])
 def test_ten_times_the_events_read_at_most_fifteen_times_the_rows(subscriber, monkeypatch):
     monkeypatch.setattr(topics, "BATCH", 50)
