@@ -201,6 +201,13 @@ class Interrupted:
 
 
 @dataclass(frozen=True, slots=True)
+class Lost(Interrupted):
+    """The child process that the run shared with other runs has died. This counts as if its worker had died."""
+
+    verb = "rescue"
+
+
+@dataclass(frozen=True, slots=True)
 class HandedBack:
     """The worker claimed the task but did not start it, for example because it is stopping or lacks the function.
 

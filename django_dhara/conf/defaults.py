@@ -35,6 +35,8 @@ ROWS = (
     Row("1.1", "canceled keys", {"refuse_canceled_keys": True}),
     Row("1.1", "tests", {"strict_tests": True}),
     Row("1.1", "API", {"api_typed": True}),
+    Row("1.1", "children", {"start_method": "auto", "children_run_script": True}),
+    Row("1.1", "suspects", {"max_suspects": "auto", "share_suspects": True}),
 )
 NEW_VALUES = {name: value for row in ROWS for name, value in row.options.items()}
 

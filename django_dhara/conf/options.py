@@ -62,6 +62,12 @@ class Options:
     #: runs one function at a time. Processes can use several cores, and let timeouts stop any function. "auto" means
     #: two for each available core, and at most 32.
     processes: int = number_field(0, at_least=0, at_most=1000)
+    #: How [child processes start](workers.md#how-a-child-starts). "spawn" starts a new interpreter for each. On Linux,
+    #: "auto" forks them from a preloaded process if that is safe, and "fork" does so in any case.
+    start_method: str = field(default="spawn", metadata={"choices": ("auto", "fork", "spawn")})
+    #: A new interpreter loads the project by running the worker's `manage.py`. If this is off, it does so only if
+    #: `django.setup()` alone fails.
+    children_run_script: bool = False
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
     #: A child process that uses more memory than this after a run is replaced; 0 means no limit. Linux only.
@@ -110,8 +116,11 @@ class Options:
     #: Number of lost runs after which a task is marked DEAD, because the task itself may be crashing its workers.
     max_lost: int = number_field(20, at_least=1, at_most=10_000)
     #: Maximum number of [suspects](../topics/workers.md#tasks-of-a-dead-worker) (tasks that were running when a worker
-    #: died) that a worker runs at once, each in a child process. The worker starts fewer if it is low on memory.
-    max_suspects: int = number_field(5, at_least=1, at_most=100)
+    #: died) that a worker runs at once, each in a child process. "auto" means as many as it has threads or processes,
+    #: and at least 5. The worker starts fewer if it is low on memory.
+    max_suspects: int | Literal["auto"] = number_field(5, at_least=1, at_most=100)
+    #: `async def` suspects that have lost one run share a child process, and do not count toward `MAX_SUSPECTS`.
+    share_suspects: bool = False
     #: Number of times that worker shutdowns may interrupt a task before it is marked DEAD. This stops a task that is
     #: too slow to finish between shutdowns from restarting forever. Runs that fail on an
     #: [unhealthy worker](workers.md#unhealthy-workers) count too.
@@ -255,6 +264,11 @@ class Options:
     def async_connection_bound(self) -> int:
         """The number of connections that `async def` functions share, or 0 if there is no bound."""
         return self.concurrency if self.async_connections == "auto" else self.async_connections
+
+    @property
+    def suspect_bound(self) -> int:
+        """The number of suspects that may have a child process of their own at the same time."""
+        return max(self.slots, 5) if self.max_suspects == "auto" else self.max_suspects
 
     @property
     def slots(self) -> int:
@@ -415,7 +429,7 @@ def parse(name: str, raw: Any) -> Any:
     """
     if name == "routes":
         return parse_routes(raw)
-    if name in ("processes", "async_connections"):
+    if name in ("processes", "async_connections", "max_suspects"):
         return _parse_number_or_auto(name, raw)
     return parse_field_value(OPTIONS[name], raw)
 

@@ -20,6 +20,18 @@ def resident(children: Iterable[int] = ()) -> int | None:
     return None if own_bytes is None else own_bytes + sum(resident_of(pid) or 0 for pid in children)
 
 
+def proportional(children: Iterable[int]) -> int | None:
+    """Like `resident`, but divide shared memory among the processes that share it, as forks do with most of theirs.
+
+    This takes a few milliseconds for each process.
+    """
+    total = 0
+    for process in "self", *map(str, children):
+        kilobytes = _search_file(_PROC / process / "smaps_rollup", r"Pss: +(\d+) kB")
+        total += int(kilobytes) * 1024 if kilobytes else resident_of(process) or 0
+    return total or None
+
+
 def resident_of(process: int | str) -> int | None:
     """Return the resident memory of one process in bytes, or None if unknown."""
     try:
@@ -59,6 +71,6 @@ def _cgroup_free_bytes(root: Path, hierarchy: str, limit_file: str, fields: Iter
 def _search_file(file: Path, pattern: str) -> str | None:
     try:
         match = re.search(f"^{pattern}$", file.read_text(), re.MULTILINE)
-    except OSError:  # the platform is not Linux, or the limit is not set
+    except (OSError, MemoryError):  # the platform is not Linux, or the limit is not set
         return None
     return match[1] if match else None

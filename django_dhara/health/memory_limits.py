@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from django_dhara.worker.loop import Worker
 
 MEGABYTE = 1024 * 1024
-#: How often a worker measures its memory.
-CHECK_SECONDS = 0.5
+#: How often a worker measures its memory. After a slow measurement, it pauses for a multiple of the time taken.
+CHECK_SECONDS, MAX_CHECK_SECONDS, PAUSE_RATIO = 0.5, 5.0, 20
 
 
 class MemoryLimit:
@@ -30,11 +30,14 @@ class MemoryLimit:
         self.due_at = 0.0
 
     def tick(self, execute: Execute) -> None:
-        worker, used = self._worker, memory.resident(self._worker.children)
+        worker, began = self._worker, monotonic()
+        used = memory.resident(worker.children)
+        if used is not None and used > self._limit * MEGABYTE and worker.has_forks:
+            used = memory.proportional(worker.children)  # this is less, but takes longer to measure
         if used is None:
             log_lines.MEMORY_UNKNOWN.log(option="MAX_MEMORY_MB")
         elif used <= self._limit * MEGABYTE:
-            self.due_at = monotonic() + CHECK_SECONDS
+            self.due_at = monotonic() + min(max(CHECK_SECONDS, PAUSE_RATIO * (monotonic() - began)), MAX_CHECK_SECONDS)
             return
         elif worker.has_had_tasks:
             log_lines.MEMORY_LIMIT.log(worker=worker.registration.name, used=used // MEGABYTE, limit=self._limit)

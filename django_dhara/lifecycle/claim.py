@@ -23,6 +23,7 @@ from django_dhara.lifecycle.suspicion import (
     REPEATED,
     at_most_one_repeated_sql,
     get_suspicion_level,
+    is_acceptable_sql,
     suspicion_level_sql,
 )
 from django_dhara.models import MIN_PRIORITY, PAUSED, Task
@@ -161,6 +162,7 @@ def claim(
     notes: ClaimNotes | None = None,
     durable: bool = True,
     suspicion: int = REPEATED,
+    sharing: Collection[str] = (),
 ) -> ClaimResult:
     """Claim at most `limit` ready tasks for a worker, mark them as running, and read the worker's commands.
 
@@ -178,10 +180,11 @@ def claim(
         notes: passes information about held tasks in and out, and is updated in place.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
         suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
+        sharing: paths of functions whose suspects are accepted in any case if they may share a child process.
     """
     parameters = _build_parameters(wanted, unknown, view, limit, suspects)
     statement = _build_claim_statement(alias, has_queue_list=bool(wanted.queues), with_contents=with_contents)
-    parameters |= {"durable": durable, "suspicion": suspicion}
+    parameters |= {"durable": durable, "suspicion": suspicion, "sharing": array(list(sharing))}
     if notes:
         parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
@@ -220,6 +223,7 @@ def _build_parameters(
         "lowest": MIN_PRIORITY,
         "suspects": min(suspects, limit),
         "suspicion": REPEATED,
+        "sharing": array([]),
         "max_lost": None,
         "since": view.since,
         "places": view.places,
@@ -456,7 +460,7 @@ def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dic
     suspect_tasks = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
     suspicion = suspicion_level_sql("dhara_task")
     suspect_tasks = suspect_tasks.annotate(suspicion=number(suspicion)).filter(
-        _opaque_exclude(f"{suspicion} > %(suspicion)s::int")
+        _opaque_exclude(f"NOT ({is_acceptable_sql('dhara_task')})")
     )
     if has_queue_list:
         suspect_tasks = suspect_tasks.filter(condition("queue = ANY (%(queues)s::text[])"))

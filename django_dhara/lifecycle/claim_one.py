@@ -62,3 +62,5 @@ class ClaimSettings(NamedTuple):
     suspects: int = 1
     max_lost: int | None = None
     suspicion: int = REPEATED
+    #: The functions whose suspects are accepted in any case if they may share a child process, as an SQL array.
+    sharing: str = "{}"

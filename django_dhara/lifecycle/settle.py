@@ -127,10 +127,12 @@ settled AS (
                       THEN statement_timestamp() + make_interval(secs => held.delay) ELSE task.run_at END,
         failures = task.failures + held.failed::int,
         interrupted = task.interrupted + (held.verb = 'interrupt')::int,
+        lost = task.lost + (held.verb = 'rescue')::int,
         snoozed = task.snoozed + (held.verb = 'snooze')::int,
         result = coalesce(held.result, task.result),
-        error_class = CASE WHEN held.failed OR held.next = 'DEAD' THEN held.class ELSE task.error_class END,
-        error_fingerprint = CASE WHEN held.failed OR held.next = 'DEAD' THEN held.fingerprint
+        error_class = CASE WHEN held.failed OR held.next = 'DEAD' OR held.verb = 'rescue' THEN held.class
+                           ELSE task.error_class END,
+        error_fingerprint = CASE WHEN held.failed OR held.next = 'DEAD' OR held.verb = 'rescue' THEN held.fingerprint
                                  ELSE task.error_fingerprint END,
         attempted_at = CASE WHEN held.seconds IS NOT NULL
                             THEN held.ended_at - make_interval(secs => held.seconds)
@@ -139,16 +141,17 @@ settled AS (
                           ELSE held.ended_at - make_interval(secs => held.seconds) END
     FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.lease, task.state, task.attempted_at, held.ended_at, {IS_COPY} AS is_copy,
-              task.failures + task.lost + (NOT held.failed)::int AS number,
+              task.failures + task.lost + (NOT held.failed AND held.verb <> 'rescue')::int AS number,
               held.nr, held.failed, held.verb, held.class, held.message, held.traceback, %(worker)s::uuid AS worker_id
 ),
 history AS (
     INSERT INTO dhara_attempt (task_id, lease, number, worker_id, started_at, ended_at, ended, error_class, message,
                                traceback)
     SELECT id, lease, number, worker_id, coalesce(attempted_at, ended_at), ended_at,
-           CASE verb WHEN 'time out' THEN 'TIMED_OUT' WHEN 'interrupt' THEN 'INTERRUPTED' ELSE 'FAILED' END,
+           CASE verb WHEN 'time out' THEN 'TIMED_OUT' WHEN 'interrupt' THEN 'INTERRUPTED'
+                     WHEN 'rescue' THEN 'LOST' ELSE 'FAILED' END,
            class, coalesce(message, ''), coalesce(traceback, '')
-    FROM settled WHERE failed OR (verb = 'interrupt' AND state = 'DEAD')
+    FROM settled WHERE failed OR verb = 'rescue' OR (verb = 'interrupt' AND state = 'DEAD')
 )
 {FOLLOWERS_PLACEHOLDER}
 SELECT nr, state, is_copy FROM settled

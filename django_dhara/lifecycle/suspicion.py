@@ -3,6 +3,9 @@
 The level is based on the task's lost runs. The `lost` column cannot be reset when a task proves harmless, because it
 also counts toward `max_lost` and the attempt number. Instead, a run that ends normally copies the value of `lost` to
 the task's metadata, and only later losses raise the level.
+
+If a shared child process dies, its worker has survived. Its tasks therefore stay at the level FIRST, but are marked so
+that they do not share a child again.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ CLEARED, FIRST, REPEATED = 0, 1, 2
 
 _NAME = "cleared_losses"
 _PATH = f"ARRAY['{OPTIONS_KEY}', '{_NAME}']"
+#: The value of `lost` after the death of a shared child.
+_SHARED_LOSS = "shared_loss"
 
 
 def get_suspicion_level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
@@ -37,6 +42,22 @@ def suspicion_level_sql(row: str) -> str:
         ELSE {FIRST} END"""
 
 
+def may_share_child(suspicion: int, lost: int, metadata: str | None) -> bool:
+    """Return whether a suspect may run in the same child process as other suspects."""
+    return suspicion == FIRST and rare_options.read(metadata, _SHARED_LOSS) != lost
+
+
+def is_acceptable_sql(row: str) -> str:
+    """Return an SQL condition that is true if a claim may take this row, which has a lost run.
+
+    It accepts levels up to the parameter `suspicion`, and the tasks of the functions in the parameter `sharing` for
+    which `may_share_child` is true.
+    """
+    has_shared = f"to_jsonb({row}.lost) IS NOT DISTINCT FROM {row}.metadata #> ARRAY['{OPTIONS_KEY}', '{_SHARED_LOSS}']"
+    may_share = f"{row}.function = ANY (%(sharing)s::text[]) AND NOT ({has_shared})"
+    return f"{suspicion_level_sql(row)} <= greatest(%(suspicion)s::int, CASE WHEN {may_share} THEN {FIRST} END)"
+
+
 def is_cleared_sql(row: str) -> str:
     """Return an SQL condition that is true if a run of the task has ended normally since its last lost run."""
     return f"coalesce(to_jsonb({row}.lost) = {row}.metadata #> {_PATH}, false)"
@@ -55,11 +76,13 @@ def metadata_after_run_sql(metadata: str) -> str:
     metadata that is not an object. In that case the task remains a suspect.
     """
     return f"""CASE
-        WHEN task.lost > 0 AND held.next = 'PENDING'
-             AND (held.verb = 'snooze' OR (held.verb = 'fail' AND held.class <> 'django_dhara.errors.ChildDied'))
+        WHEN task.lost + (held.verb = 'rescue')::int > 0 AND held.next = 'PENDING'
+             AND (held.verb IN ('snooze', 'rescue')
+                  OR (held.verb = 'fail' AND held.class <> 'django_dhara.errors.ChildDied'))
              AND coalesce(jsonb_typeof(task.metadata), 'object') = 'object'
         THEN coalesce({metadata}, '{{}}') || jsonb_build_object('{OPTIONS_KEY}',
-             coalesce(({metadata}) -> '{OPTIONS_KEY}', '{{}}') || jsonb_build_object('{_NAME}', task.lost))
+             coalesce(({metadata}) -> '{OPTIONS_KEY}', '{{}}') || jsonb_strip_nulls(jsonb_build_object(
+                 '{_NAME}', task.lost, '{_SHARED_LOSS}', CASE held.verb WHEN 'rescue' THEN task.lost + 1 END)))
         ELSE {metadata} END"""
 
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.lifecycle.claim import CONFIRMS_START, Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
-from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
+from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, is_acceptable_sql, suspicion_level_sql
 from django_dhara.limits.capacity import KEPT_UNTIL, KEY_ROW, OVERRIDES, TOKENS, Capacities
 from django_dhara.limits.fairness import LATEST_START, LineStarts
 from django_dhara.limits.fifo import OLDEST_AHEAD, OLDEST_BEHIND, FifoPositions
@@ -35,7 +35,7 @@ PAYLOAD_BYTES = 16_000
 #: A task's suspicion level, or NULL if the task is not a suspect.
 _SUSPICION_LEVEL = f"CASE WHEN lost > 0 THEN nullif({suspicion_level_sql('dhara_task')}, {CLEARED}) END"
 _MAY_START = f"""run_at <= statement_timestamp()
-        AND (lost = 0 OR (%(suspects)s > 0 AND {suspicion_level_sql("dhara_task")} <= %(suspicion)s::int))
+        AND (lost = 0 OR (%(suspects)s > 0 AND {is_acceptable_sql("dhara_task")}))
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
         AND NOT EXISTS (SELECT FROM dhara_queue
                         WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""

@@ -30,6 +30,10 @@ Where it runs:
     connection_bound.py  lets those calls share a bounded number of connections
     process_executor.py  the pool of children
     child_process.py     the worker's side of a child; child_main.py is the other side, and child_gate.py joins them
+    shared_child.py      one child for many `async def` suspects; shared_child_main.py is the other side
+    child_starter.py     chooses between a fork and a new interpreter; interpreters.py starts the latter
+    preloader.py         the process from which children are forked; preloader_main.py is the other side
+    fork_safety.py       finds out whether forks are safe, and keeps them from sharing state
 
 Afterward:
 

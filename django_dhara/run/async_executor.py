@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections.abc import Coroutine, MutableMapping
+from collections.abc import Callable, Coroutine, MutableMapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -77,7 +77,11 @@ class AsyncExecutor(Executor):
         self._waiting.append(run)
         if not self._is_waking:
             self._is_waking = True
-            self._get_or_start_loop().call_soon_threadsafe(self._on_woken)
+            self.call_soon(self._on_woken)
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Have the event loop call this. Safe to call from any thread."""
+        self._get_or_start_loop().call_soon_threadsafe(callback)
 
     def _on_woken(self) -> None:
         self._is_waking = False  # reset before checking for runs, so that the next `submit()` wakes the loop

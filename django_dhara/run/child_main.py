@@ -1,9 +1,9 @@
 """The code that runs in a child process. A child runs one function at a time, and can be killed if it gets stuck.
 
-The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
-socket pair, over which both sides send tuples. The parent sends batches of runs (see `child_gate.py`) and changes to
-the current run's state; the child sends progress, log lines, checkpoints and outcomes. A listener thread passes
-cancellations on to the function, and exits the process when the parent has exited.
+The child is a new interpreter or a fork of the preloaded process; either way, "parent" means the worker. The child gets
+one end of a socket pair, over which both sides send tuples. The parent sends batches of runs (see `child_gate.py`) and
+changes to the current run's state; the child sends progress, log lines, checkpoints and outcomes. A listener thread
+passes cancellations on to the function, and exits the process when the parent has exited.
 """
 
 from __future__ import annotations
@@ -39,7 +39,6 @@ from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
 from django_dhara.logs.lines import Line
 from django_dhara.run import (
-    announcements,
     child_gate,
     cutoff,
     execution,
@@ -52,11 +51,13 @@ from django_dhara.run import (
 )
 from django_dhara.run.async_executor import call_coroutine
 from django_dhara.run.child_gate import PROTOCOL
+from django_dhara.run.child_process import build_report
 from django_dhara.run.lost_writes import outcome_after_rollback
+from django_dhara.run.shared_child_main import SharedRuns
 from django_dhara.run.state import Run, Stop
-from django_dhara.states import Completed, HandedBack, Outcome
+from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import registry
-from django_dhara.telemetry import counters, log_lines
+from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import TaskWarning
 
 #: An idle child process closes its database connections after this many seconds, just like an idle thread.
@@ -84,16 +85,8 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
             child when it learns the child's version.
         modules: the modules that the worker's system checks have imported, and that may connect signal receivers.
     """
-    _exit_with_parent()
-    # Ignore signals sent to the whole process group, because the parent decides when the child stops.
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signum, lambda *_: None)
-    hangup.handle_signals()
-    output.protect()
-    forks.watch_pools()
-    registry.discover()
-    _import_modules(modules)
-    random.seed()  # if a module has set a seed, all children would draw the same numbers
+    load_project(modules)
+    _seed_random_generators()
     isolation.watch_connections()
     capture.install()
     signals.send_signal(signals.child_started, None)
@@ -109,18 +102,34 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
     child.has_stopped.set()
 
 
-def _import_modules(names: Iterable[str]) -> None:
-    for name in names:
+def load_project(modules: Iterable[str]) -> None:
+    """Do the part of a child's start that the preloaded process can do in advance. Repeating it costs nothing."""
+    # Ignore signals sent to the whole process group, because the parent decides when the child stops.
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, lambda *_: None)
+    hangup.handle_signals()
+    output.protect()
+    forks.watch_pools()
+    registry.discover()
+    for name in modules:
         try:
             import_module(name)
         except Exception:  # the code may have changed since the worker imported it, and most tasks do not need it
             print_exc()
 
 
-def _exit_with_parent() -> None:
+def _seed_random_generators() -> None:
+    """Otherwise, forks would all draw the same numbers, and so would any children if a module has set a seed."""
+    random.seed()
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
+
+
+def exit_with_parent() -> None:
     """Have the kernel kill this child when its parent exits, which works even if the child is stuck in C code.
 
-    This is only available on Linux. On other systems the listener thread exits the process.
+    This is only available on Linux. On other systems the listener thread exits the process. A fork does not call
+    this, since it may outlive the preloaded process. The worker's `Lifeline` kills it.
     """
     if sys.platform == "linux":
         parent = os.getppid()
@@ -168,6 +177,7 @@ class Child:
         self._process_state = _process_state()
         #: An event loop that the project has started during its setup is meant to stay.
         self._keeps_loop = asyncio._get_running_loop() is not None  # noqa: SLF001
+        self._shared = SharedRuns(self._send, lambda: self._sender == threading.get_ident())
 
     def serve(self) -> None:
         """Run functions until the parent closes the connection."""
@@ -245,14 +255,7 @@ class Child:
     def _run(self, run: Run) -> tuple[Any, ...]:
         run.outcome = execution.run_task(run, self._call) if monotonic() <= run.lease_ends else HandedBack()
         self._reset_signal_handlers()
-        unknown_function_message = str(run.exception) if run.unknown else None
-        exception, run.exception = run.exception, None
-        if exception is not None:
-            announcements.clear_locals(exception)  # break the reference cycle between the exception and the run
-        outcome = run.outcome
-        is_plain = type(outcome) is Completed and outcome.warning is None and outcome.type_note is None
-        report = outcome.result if is_plain else outcome  # type: ignore[union-attr]  # text is pickled much faster
-        return report, run.settled, unknown_function_message, counters.ENQUEUED.take(), (run.started, monotonic())
+        return build_report(run)
 
     def _call(self, run: Run) -> Outcome:
         isolation.begin(run)
@@ -367,6 +370,8 @@ class Child:
             self._commands.put(tuple(values))
         elif kind == "answer":  # the parent's reply to a checkpoint
             self._checkpoint_replies.put((values[0], values[1]))
+        elif kind == "shared":
+            self._shared.dispatch(*values)
         elif kind == "primaries":
             for alias, primary in values[0].items():
                 failover.follow(alias, primary)
@@ -429,7 +434,7 @@ class Child:
 
     def _exit(self) -> NoReturn:
         """Exit the process, because the parent has exited or has closed the connection."""
-        if self._current is not None:
+        if self._current is not None or self._shared.runs:
             _exit_with_programs()
         self._commands.put(None)
         if self.has_stopped.wait(STOP_SECONDS):

@@ -8,14 +8,12 @@ an exception would run its class's code in the parent.
 
 from __future__ import annotations
 
-import json
 import os
 import pickle
 import select
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from asyncio import CancelledError
 from collections import deque
@@ -28,10 +26,7 @@ from multiprocessing.connection import Connection
 from operator import attrgetter
 from pathlib import Path
 from time import monotonic
-from typing import Any
-
-from django.conf import settings
-from django.db import connections
+from typing import Any, Protocol
 
 from django_dhara import __version__
 from django_dhara.conf import Options
@@ -40,12 +35,11 @@ from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import warn
 from django_dhara.logs.lines import Line
-from django_dhara.run import execution, stacks
+from django_dhara.run import announcements, execution, interpreters, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
 from django_dhara.run.lifeline import Lifeline
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, HandedBack, Outcome, State
-from django_dhara.tasks import discovery
 from django_dhara.telemetry import counters
 
 #: How often the parent checks whether the current run should be stopped.
@@ -64,31 +58,29 @@ START_SECONDS = 120.0
 #: No message is this long. If a function writes to the child's connection, its bytes usually look like a larger length.
 MAX_MESSAGE_BYTES = 500_000_000
 
-#: The child's startup script. It takes the database names from the parent, because in tests they differ from the
-#: settings. It also takes `sys.argv`, in which a project's settings may look for the command's name.
-_BOOT_SCRIPT = """
-import json, sys
-descriptors, sys.path[:], sys.argv[:], names, modules = json.loads(sys.argv[1])
-import django
-from django.db import connections
-for alias in names.keys() & connections.settings.keys():
-    connections.settings[alias]["NAME"] = names[alias]
-django.setup()
-from django_dhara.management.console import setup_logging
-from django_dhara.run.child_main import main
-setup_logging()
-main(*descriptors, modules)
-"""
+#: Stands for the exit code of a fork whose preloaded process could not report it.
+UNKNOWN_EXIT_CODE = -1000
+
 #: Returns the arguments that recreate a claim. A tuple is pickled several times as fast as a dataclass.
-_claim_values = attrgetter(*[field.name for field in fields(Claim)])
+claim_values = attrgetter(*[field.name for field in fields(Claim)])
 
 
 class ChildError(Exception):
     """Stands in for an exception raised by a function in a child process. The message is the original traceback."""
 
 
-def _database_names() -> dict[str, Any]:
-    return {alias: connections.settings[alias]["NAME"] for alias in connections}
+class Process(Protocol):
+    """A `subprocess.Popen`, or a fork of the preloaded process."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+
+    def wait(self, timeout: float | None = None) -> int: ...
+
+
+#: Starts a child in a folder, and passes descriptors to it.
+Launch = Callable[[str | None, Sequence[int]], Process]
 
 
 class ChildProcess:
@@ -98,10 +90,10 @@ class ChildProcess:
         folder: the child's working directory, or None to inherit it from this process.
     """
 
-    def __init__(self, folder: str | None) -> None:
+    def __init__(self, folder: str | None, launch: Launch = interpreters.spawn) -> None:
         self._gate = Gate()
         try:
-            self._process, self._connection = _spawn(folder, self._gate.child_end)
+            self._process, self._connection = _spawn(folder, self._gate.child_end, launch)
         except BaseException:
             self._gate.close()
             raise
@@ -187,7 +179,7 @@ class ChildProcess:
             while has_next:
                 run = self._runs[0]
                 *report, has_next = self._wait_for_end(run, put_back)
-                outcome = _read_report(run, *report)
+                outcome = read_report(run, *report)
                 if run.stop_reasons and self._must_end_with(outcome):
                     self._kill()
                     self.is_usable = False
@@ -216,7 +208,7 @@ class ChildProcess:
         lease_ends = min([run.lease_ends for run in runs])
         self._start_until = min(monotonic() + BATCH_SECONDS, lease_ends)
         options = None if first.options is self._sent_options else first.options
-        claims = [_claim_values(run.claim) for run in runs]
+        claims = [claim_values(run.claim) for run in runs]
         message = ("run", claims, first.worker, first.alias, options, self._start_until, lease_ends)
         self._send_primaries()
         self._connection.send_bytes(pickle.dumps(message))
@@ -358,7 +350,7 @@ class ChildProcess:
         """
         if not self._has_requested_stack and (run.seconds or 0.0) > run.timeout - STACK_BEFORE_TIMEOUT_SECONDS:
             self._has_requested_stack = True
-            self._stack_requests.append(partial(_save_stack, run))
+            self._stack_requests.append(partial(save_stack, run))
 
     def _on_message(self, run: Run, kind: str, *values: Any) -> None:
         if kind == "progress":
@@ -406,6 +398,28 @@ class ChildProcess:
             self._sent_requests[self._request_number] = self._stack_requests.pop()
             self._connection.send(("stack", self._request_number))
 
+    def send(self, message: tuple[Any, ...]) -> None:
+        """Tell a shared child of any new primary server, and then send the message, unless it is empty."""
+        self._send_primaries()
+        if message:
+            self._connection.send(message)
+
+    def receive(self, seconds: float) -> Any:
+        """Return the next message of a shared child, or None if there is none within `seconds`.
+
+        Raises:
+            EOFError, OSError: the child has exited.
+        """
+        if self._has_message.poll(1000 * seconds):
+            return self._receive()
+        if not self.is_alive and not self._has_message.poll(0):
+            raise EOFError
+        return None
+
+    def kill_all(self) -> None:
+        """Kill the child and its subprocesses, whatever it is running. Safe to call from any thread."""
+        self._kill()
+
     def kill(self, run: Run) -> None:
         """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread.
 
@@ -427,13 +441,15 @@ class ChildProcess:
                 self._connection.close()
                 self._gate.close()
 
-    def end(self, seconds: float) -> int:
+    def end(self, seconds: float, *, has_runs: bool = False) -> int:
         """Wait for the process to exit and return its exit code. Kill it if that takes longer than `seconds`.
 
         The programs that its functions have started are killed too, unless it has exited by itself between two runs.
+        `has_runs` says that a shared child is not between two runs.
         """
         try:
-            is_orderly = self._process.wait(seconds) >= 0 and not self._runs
+            code = self._process.wait(seconds)
+            is_orderly = (code >= 0 or (code == UNKNOWN_EXIT_CODE and self._is_closed)) and not (self._runs or has_runs)
         except subprocess.TimeoutExpired:
             is_orderly = False
         if not is_orderly:
@@ -454,28 +470,12 @@ class ChildProcess:
                 os.killpg(self._process.pid, signal.SIGKILL)
 
 
-def _spawn(folder: str | None, gate: int) -> tuple[subprocess.Popen[bytes], Connection[Any, Any]]:
+def _spawn(folder: str | None, gate: int, launch: Launch) -> tuple[Process, Connection[Any, Any]]:
     parent_socket, child_socket = socket.socketpair()
     with parent_socket, child_socket:
         for sock in (parent_socket, child_socket):
             sock.setblocking(True)  # a function may have called socket.setdefaulttimeout()
-        descriptors = [child_socket.fileno(), gate]
-        values = [descriptors, [*map(str, sys.path)], sys.argv, _database_names(), discovery.imported_site_modules()]
-        process = subprocess.Popen(  # noqa: S603 - our own interpreter
-            [
-                sys.executable,
-                *[f"-W{option}" for option in sys.warnoptions],
-                "-c",
-                _BOOT_SCRIPT,
-                json.dumps(values, default=str),
-            ],
-            env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
-            pass_fds=descriptors,
-            stdin=subprocess.DEVNULL,
-            cwd=folder if folder and Path(folder).is_dir() else None,
-            start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
-        )
-        return process, Connection(parent_socket.detach())
+        return launch(folder, [child_socket.fileno(), gate]), Connection(parent_socket.detach())
 
 
 def _has_programs(child: int) -> bool:
@@ -487,7 +487,19 @@ def _has_programs(child: int) -> bool:
     return False
 
 
-def _read_report(
+def build_report(run: Run) -> tuple[Any, ...]:
+    """In the child: return the arguments of `read_report` for a run that has its outcome."""
+    unknown_function_message = str(run.exception) if run.unknown else None
+    exception, run.exception = run.exception, None
+    if exception is not None:
+        announcements.clear_locals(exception)  # break the reference cycle between the exception and the run
+    outcome = run.outcome
+    is_plain = type(outcome) is Completed and outcome.warning is None and outcome.type_note is None
+    report = outcome.result if is_plain else outcome  # type: ignore[union-attr]  # text is pickled much faster
+    return report, run.settled, unknown_function_message, counters.ENQUEUED.take(), (run.started, monotonic())
+
+
+def read_report(
     run: Run,
     outcome: Outcome | str,
     settled: State | None,
@@ -513,12 +525,14 @@ def _read_report(
     return outcome
 
 
-def _save_stack(run: Run, response: dict[str, str]) -> None:
+def save_stack(run: Run, response: dict[str, str]) -> None:
     run.seen = response.get("stack", "")
 
 
 def describe_exit_code(code: int) -> str:
     """Return a human-readable description of a subprocess's exit code."""
+    if code == UNKNOWN_EXIT_CODE:
+        return "the exit code is unknown, because the preloaded process has not reported it"
     if code >= 0:
         return f"exit code {code}"
     try:

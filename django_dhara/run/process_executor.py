@@ -1,7 +1,7 @@
 """The pool of child processes, in which functions can be killed and cannot block the worker's interpreter.
 
-Each child is a fresh interpreter (see `child_main.py`), not a fork, because a fork would inherit connections, locks and
-threads in an arbitrary state. For each child, a thread in the worker sends it runs and waits for their
+A child is never a fork of the running worker, whose connections, locks and threads would be in an arbitrary state; see
+`child_starter.py`. For each child, a thread in the worker sends it runs and waits for their
 outcomes. Functions that are known to be short are sent in batches (see `child_gate.py`). The control loop works the
 same way as with threads, and never waits for a child.
 
@@ -10,15 +10,15 @@ is still running after CANCEL_SECONDS. If a child crashes, only the task that it
 
 The pool has PROCESSES regular children, which run synchronous functions. It starts *extra* children for suspects (tasks
 that may have killed a worker) that would otherwise run in the worker's own process. These run coroutines too, and exit
-when they have not been needed for a while.
+when they have not been needed for a while. One more extra child is lent to `shared_child.py`.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -26,11 +26,11 @@ from queue import Empty
 from time import monotonic, sleep
 from types import TracebackType
 
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.run import execution, isolation, stacks
 from django_dhara.run.child_process import HALT_SECONDS, ChildProcess
+from django_dhara.run.child_starter import ChildStarter
 from django_dhara.run.executors import (
     DoneCallback,
     FailCallback,
@@ -78,7 +78,7 @@ class ProcessExecutor(PlainExecutor):
         is_too_large: called with a child's process id between runs. The child is replaced if this returns True.
 
     Raises:
-        ImproperlyConfigured: the settings were not loaded from a module, so a child cannot import them.
+        ImproperlyConfigured: a child has no way of loading the settings.
     """
 
     def __init__(
@@ -91,8 +91,10 @@ class ProcessExecutor(PlainExecutor):
         fail: FailCallback,
         max_tasks: int = 0,
         is_too_large: Callable[[int], bool] | None = None,
+        starter: ChildStarter | None = None,
     ) -> None:
-        if size and not settings.SETTINGS_MODULE:
+        self.starter = starter or ChildStarter()
+        if size and not self.starter.can_start:
             raise ImproperlyConfigured(_NO_SETTINGS)
         super().__init__(size, done, pass_on, fail)
         self._on_ready = wake
@@ -105,8 +107,7 @@ class ProcessExecutor(PlainExecutor):
         self._closed = False
         #: Maps each child that is ready to whether it is an extra one.
         self._children: dict[ChildProcess, bool] = {}
-        #: The children that are not ready yet, and those that have been told to exit.
-        self._starting: set[ChildProcess] = set()
+        #: The children that have been told to exit.
         self._retiring: set[ChildProcess] = set()
         #: Maps each thread that is currently starting a regular child to the time at which it began.
         self._starting_since: dict[int, float] = {}
@@ -124,7 +125,7 @@ class ProcessExecutor(PlainExecutor):
         self.extra_slots = 0
         #: For each number of extra children, when that many were last needed at once.
         self._needed_at: dict[int, float] = {}
-        self._fallback_until = 0.0
+        self._fallback_until, self._is_lending = 0.0, False
         for _ in range(size):
             self._start_thread(is_extra=False)
 
@@ -192,8 +193,7 @@ class ProcessExecutor(PlainExecutor):
         """Let idle children exit normally while there is time, and kill those that are busy or still starting."""
         self._closed = True
         super().close()
-        for child in list(self._starting):
-            child.end(0.0)
+        self.starter.close()
         children, began = {*self._children, *self._retiring}, monotonic()
         for child in children:
             child.close()
@@ -203,6 +203,7 @@ class ProcessExecutor(PlainExecutor):
             if child.is_alive:
                 log_lines.CHILD_STOP_CUT_OFF.log(child=child.pid, seconds=round(monotonic() - began, 1))
             child.end(0.0)
+        self.starter.unload()
 
     def _start_thread(self, *, is_extra: bool) -> None:
         start_thread("dhara-child", partial(self._serve, is_extra=is_extra), self._fail)
@@ -210,19 +211,30 @@ class ProcessExecutor(PlainExecutor):
     def _serve(self, *, is_extra: bool) -> None:
         keep_running = True
         while keep_running and (child := self._new_extra_child() if is_extra else self._new_regular_child()):
-            self._children[child] = is_extra
-            self._starting.discard(child)
-            self._on_ready()
-            keep_running = self._serve_suspects(child) if is_extra else self._serve_child(child)
-            self._retiring.add(child)
-            del self._children[child]
-            child.close()
-            child.end(CLOSE_SECONDS)
-            self._retiring.discard(child)
+            with self._using(child, is_extra=is_extra):
+                keep_running = self._serve_suspects(child) if is_extra else self._serve_child(child)
+        self._unload_if_unused()
+
+    @contextmanager
+    def _using(self, child: ChildProcess, *, is_extra: bool) -> Iterator[None]:
+        self._children[child] = is_extra
+        self.starter.starting.discard(child)
+        self._on_ready()
+        yield
+        self._retiring.add(child)
+        del self._children[child]
+        child.close()
+        child.end(CLOSE_SECONDS)
+        self._retiring.discard(child)
+
+    def _unload_if_unused(self) -> None:
+        """A worker with threads keeps a preloaded process only while it has children."""
+        if not (self.size or self.extra_slots or self._is_lending or self._retiring):
+            self.starter.unload()
 
     def _serve_child(self, child: ChildProcess) -> bool:
         """Send runs to the child for as long as it can accept them. Return False if this thread should exit."""
-        while self._can_take_run(child):
+        while self.can_take_run(child):
             if not self._waiting:
                 with suppress(Empty):
                     if not self._wakeups.get(timeout=IDLE_TICK_SECONDS):
@@ -238,7 +250,7 @@ class ProcessExecutor(PlainExecutor):
         if self._wakeups.qsize() < self.size:  # busy threads take further runs without being woken
             self._wakeups.put(True)
 
-    def _can_take_run(self, child: ChildProcess) -> bool:
+    def can_take_run(self, child: ChildProcess) -> bool:
         if not (child.is_alive and child.is_usable) or 0 < self._max_tasks <= child.tasks:
             return False
         # A new child always gets one run. Otherwise, a limit below its initial size would keep all tasks from starting.
@@ -317,16 +329,9 @@ class ProcessExecutor(PlainExecutor):
             if self._closed:
                 return None
             try:
-                child = ChildProcess(self._working_directory)
-            except OSError as error:  # out of memory, file descriptors or processes
+                return self.starter.start(self._working_directory, deadline)
+            except OSError as error:  # also if memory, file descriptors or processes have run out
                 reason = str(error)
-                continue
-            self._starting.add(child)
-            reason = child.wait_until_ready(deadline)
-            if not reason:
-                return child
-            child.close()
-            self._starting.discard(child)
             if monotonic() >= deadline:
                 break
         if not self._closed:
@@ -344,14 +349,28 @@ class ProcessExecutor(PlainExecutor):
             return has_child
 
     def start_extra_children(self, count: int) -> bool:
-        if not settings.SETTINGS_MODULE:
-            self._give_up_on_extra_children(_NO_SETTINGS)
+        may_start = self.may_start_extra_children()
         with self._suspects_changed:
             self._needed_at |= dict.fromkeys(range(1, count + 1), monotonic())
-            while self.extra_slots < count and monotonic() >= self._fallback_until:
+            while self.extra_slots < count and may_start:
                 self._start_thread(is_extra=True)
                 self.extra_slots += 1
             return self.extra_slots >= count
+
+    def may_start_extra_children(self) -> bool:
+        if not self.starter.can_start:
+            self._give_up_on_extra_children(_NO_SETTINGS)
+        return monotonic() >= self._fallback_until
+
+    def lend_extra_child(self, use: Callable[[ChildProcess], None]) -> bool:
+        """Start one more extra child, pass it to `use`, and then end it. Return False if it could not be started."""
+        self._is_lending = True
+        if child := self._new_child(monotonic() + EXTRA_START_SECONDS, self._give_up_on_extra_children):
+            with self._using(child, is_extra=True):
+                use(child)
+        self._is_lending = False
+        self._unload_if_unused()
+        return child is not None
 
     def take_back_suspects(self, at_most: int) -> list[Run]:
         """Remove and return the suspects that were submitted last, if they have not started."""
@@ -371,7 +390,7 @@ class ProcessExecutor(PlainExecutor):
 
     def _serve_suspects(self, child: ChildProcess) -> bool:
         """Like `_serve_child`, for an extra child."""
-        while self._can_take_run(child):
+        while self.can_take_run(child):
             with self._suspects_changed:
                 if self._suspects:
                     run = self._suspects.popleft()

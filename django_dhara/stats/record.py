@@ -44,6 +44,7 @@ _COUNTED_AS = {
     "discard": "failed",
     "snooze": "snoozed",
     "interrupt": "interrupted",
+    "rescue": "lost",
 }
 
 

@@ -509,8 +509,35 @@ EXIT_CUT_OFF = _worker_event(
 LIFELINE_FAILED = _worker_event(
     "worker.lifeline_failed", WARNING, "Process %(child)d may keep running if the worker is killed: %(reason)s"
 )
+FORK_UNSAFE = _worker_event(
+    "worker.fork_unsafe",
+    WARNING,
+    "Child processes will be new interpreters, which need more memory and time than forks, because loading the project "
+    'leaves %(reason)s. Create these on first use, or set START_METHOD to "spawn" or "fork".',
+)
+FORK_UNSUPPORTED = _worker_event(
+    "worker.fork_unsupported", WARNING, 'START_METHOD "fork" needs Linux, so child processes will be new interpreters'
+)
+PRELOADER_ENDED = _worker_event(
+    "worker.preloader_ended", WARNING, "The process from which children are forked has ended, and is started again"
+)
+CHILDREN_NEED_SCRIPT = _worker_event(
+    "worker.children_need_script",
+    WARNING,
+    "Child processes could only start by running %(script)s. Set CHILDREN_RUN_SCRIPT, so that they try that first.",
+)
+CHILDREN_SKIP_SCRIPT = _worker_event(
+    "worker.children_skip_script",
+    WARNING,
+    "Child processes could only start without running %(script)s, so they lack anything that it sets up",
+)
 OUTPUT_FAILED = _worker_event("worker.output_failed", ERROR, "Output to %(stream)s is being discarded: %(reason)s")
 OUTPUT_DROPPED = _worker_event("worker.output_dropped", WARNING, "Discarded %(count)d byte(s) of output to %(stream)s")
+SHARED_CHILD_DIED = _worker_event(
+    "worker.shared_child_died",
+    WARNING,
+    "The child process of %(count)d rescued task(s) has exited, so each will get a process of its own: %(reason)s",
+)
 SUSPECTS_TOGETHER = _worker_event(
     "worker.suspects_together",
     WARNING,

@@ -7,8 +7,10 @@ from collections.abc import Callable
 from django_dhara.conf import Options
 from django_dhara.health.memory_limits import child_limits
 from django_dhara.run.async_executor import AsyncExecutor
+from django_dhara.run.child_starter import ChildStarter
 from django_dhara.run.executors import DoneCallback, Executor, FailCallback, ThreadExecutor
 from django_dhara.run.process_executor import ProcessExecutor
+from django_dhara.run.shared_child import SharedChild
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.run.state import Run
 from django_dhara.tasks import registry
@@ -27,7 +29,14 @@ class Dispatcher:
         done: called with each run whose function has ended, on any thread.
     """
 
-    def __init__(self, options: Options, done: DoneCallback, wake: Callable[[], None], fail: FailCallback) -> None:
+    def __init__(
+        self,
+        options: Options,
+        done: DoneCallback,
+        wake: Callable[[], None],
+        fail: FailCallback,
+        starter: ChildStarter | None = None,
+    ) -> None:
         self._options = options
         #: How many runs have a slot or wait for one, and those of them that are `async def`.
         self.count = 0
@@ -43,9 +52,18 @@ class Dispatcher:
         self.signal_thread = SignalThread(fail, reuse_connections=options.reuse_connections)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), done, fail, options.async_connection_bound)
         pass_on = self._loop.submit
-        self._pool = ProcessExecutor(options.processes, done, pass_on, wake=wake, fail=fail, **child_limits(options))
+        self._pool = ProcessExecutor(
+            options.processes,
+            done,
+            pass_on,
+            wake=wake,
+            fail=fail,
+            starter=starter or ChildStarter(options),
+            **child_limits(options),
+        )
         self._plain = self._pool if options.processes else ThreadExecutor(options.concurrency, done, pass_on, fail)
-        self.suspects = Suspects(options.max_suspects, self._pool)
+        shared_child = SharedChild(self._pool, done, fail) if options.share_suspects else None
+        self.suspects = Suspects(options.suspect_bound, self._pool, shared_child)
 
     @property
     def is_ready(self) -> bool:
@@ -65,8 +83,12 @@ class Dispatcher:
 
     @property
     def children(self) -> list[int]:
-        """The ids of the worker's child processes."""
-        return self._pool.children
+        """The ids of the worker's child processes, including the one from which they are forked."""
+        return self._pool.children + self._pool.starter.preloaded
+
+    @property
+    def has_forks(self) -> bool:
+        return bool(self._pool.starter.preloaded) or self._pool.starter.is_forking
 
     @property
     def can_block_interpreter(self) -> bool:
@@ -120,15 +142,21 @@ class Dispatcher:
         """Have each run executed as soon as a slot is free. A suspect runs in a child process, if at all possible."""
         for run in runs:
             executor = self._loop if run in self._coroutines else self._plain
-            if run.claim.lost and run.claim.is_suspect:
-                self.suspects.add(run)
-                if executor is not self._pool and self.suspects.isolate(run):
-                    continue
-            executor.submit(run)
+            if not (run.claim.lost and run.claim.is_suspect and self._start_suspect(run, executor)):
+                executor.submit(run)
+
+    def _start_suspect(self, run: Run, executor: Executor) -> bool:
+        """Return whether an extra child has taken the run, instead of its usual executor."""
+        if executor is self._loop and self.suspects.share(run):
+            return True
+        self.suspects.add(run)
+        return executor is not self._pool and self.suspects.isolate(run)
 
     def executor_of(self, run: Run) -> Executor:
         if run in self.suspects.isolated:
             return self._pool
+        if self.suspects.shared_child and run in self.suspects.shared:
+            return self.suspects.shared_child
         return self._loop if run in self._coroutines or run.is_async else self._plain
 
     def cancel(self, run: Run) -> None:
@@ -168,6 +196,7 @@ class Dispatcher:
 
     def check(self) -> None:
         """Check for suspects without a child, slow receivers, and functions that block the event loop."""
+        self.suspects.update_capacity()
         for run in self.suspects.take_stranded():
             self.executor_of(run).submit(run)
         self._check_receivers()

@@ -30,6 +30,7 @@ from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
 from django_dhara.logs import capture
 from django_dhara.run import announcements, isolation, output
+from django_dhara.run.child_starter import ChildStarter
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.claim.listening import ListeningSession
@@ -98,6 +99,7 @@ class Worker:
         name: the display name. It is separate from the worker's id, which is generated for each process.
         burst: stop when no task is ready.
         max_tasks: stop after this many tasks.
+        starter: starts the child processes. By default, they load the project with `django.setup()`.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class Worker:
         name: str = "",
         burst: bool = False,
         max_tasks: int | None = None,
+        starter: ChildStarter | None = None,
     ) -> None:
         self.id: UUID = uuid4()
         self.backend, self.options, self.wanted = backend, options, wanted
@@ -132,7 +135,9 @@ class Worker:
         self._listening = ListeningSession(options, backend.alias, str(self.id))
         self._reports = Reports(self._waker.wake)
         self._recorder = stats.Recorder(self.id)
-        self._runs = ClaimedRuns(self.id, backend, options, self._reports, waker=self._waker, fail=self.fail)
+        self._runs = ClaimedRuns(
+            self.id, backend, options, self._reports, waker=self._waker, fail=self.fail, starter=starter
+        )
         self._commands = Commands(self._runs, self.stop, self._waker.wake)
         self._guard = EnvironmentGuard(
             options.database, self.registration.name, self._session.execute, self._on_environment
@@ -337,7 +342,7 @@ class Worker:
 
     def _write_resources(self) -> None:
         self.registration.update_slots(self._session.execute, self._runs.dispatcher.slots, is_healthy=self.is_healthy)
-        self.registration.update_memory(self._session.execute, self.children)
+        self.registration.update_memory(self._session.execute, self.children, are_forks=self.has_forks)
 
     def _duty_for(self, service: Service) -> Duty:
         retry_at = 0.0
@@ -493,6 +498,10 @@ class Worker:
     @property
     def children(self) -> list[int]:
         return self._runs.dispatcher.children
+
+    @property
+    def has_forks(self) -> bool:
+        return self._runs.dispatcher.has_forks
 
     def get_state(self) -> WorkerState:
         """Return the worker's state for the metrics. Safe to call from any thread."""

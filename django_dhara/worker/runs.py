@@ -21,6 +21,7 @@ from django_dhara.lifecycle import Claim, Ending
 from django_dhara.logs import warn
 from django_dhara.run import cutoff, execution, stacks, timeouts
 from django_dhara.run.announcements import HeldException
+from django_dhara.run.child_starter import ChildStarter
 from django_dhara.run.state import Reporter, Run, Stop
 from django_dhara.states import Discarded, Failed, HandedBack, Outcome
 from django_dhara.telemetry import log_lines
@@ -88,6 +89,7 @@ class ClaimedRuns:
         *,
         waker: Waker,
         fail: Callable[[str], None],
+        starter: ChildStarter | None = None,
     ) -> None:
         self._run_arguments, self._waker = (worker, type(backend), backend.alias, options, reporter), waker
         self._phases: dict[Run, Phase] = {}
@@ -102,7 +104,7 @@ class ClaimedRuns:
         self._unstopped: dict[Run, float] = {}
         self._unknown = UnknownFunctions()
         self._lease_backup = LeaseBackup(options, waker, max_held_runs(options))
-        self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail)
+        self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail, starter)
 
     def phase_of(self, run: Run) -> Phase:
         return self._phases.get(run, Phase.DONE)

@@ -28,12 +28,12 @@ from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
-from django_dhara.lifecycle import Claim, Ending, SettleResult
+from django_dhara.lifecycle import Claim, Ending, RescuedTask, SettleResult
 from django_dhara.logs.warn import new_warning, warn_after_commit
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
-from django_dhara.states import FINAL, Completed, Error, HandedBack, Snoozed, State
+from django_dhara.states import FINAL, Completed, Error, HandedBack, Lost, Snoozed, State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.settle.batch_size import BatchSize
@@ -283,11 +283,20 @@ class Settler:
         for event in stats.events_for_run(run, ending, state, run.alias):
             self._failed += event.what == "failed"
             self._recorder.add(event)
+        if isinstance(ending.outcome, Lost):
+            self._announce_loss(run, state)
+            return
         if self._logs_runs:
             log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, state))
         self._runs.run_on_signal_thread(
             *announcements.settled_run_signals(run, ending.outcome, state, self._runs.pop_exception(run))
         )
+
+    def _announce_loss(self, run: Run, state: State) -> None:
+        """Report the death of a shared child in the same way as that of a worker."""
+        task = RescuedTask(run.claim.id, run.claim.function, run.claim.queue, state)
+        counters.RESCUED.add(run.alias, task.queue)
+        self._runs.run_on_signal_thread(*announcements.rescued_task_signals(run.backend, run.options.database, [task]))
 
     def _on_unstorable(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""

@@ -15,6 +15,7 @@ from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.worker.claim.prefetch import Prefetch
 from django_dhara.worker.runs import ClaimedRuns
 from tests.app.tasks import mark
+from tests.support.children import own_worker
 
 
 def form_batches_regardless_of_load():
@@ -62,7 +63,7 @@ def step(context, path, name, action=""):
     if "crash" in actions:
         os._exit(3)
     if "freeze" in actions:
-        os.kill(os.getppid(), signal.SIGSTOP)
+        os.kill(own_worker(), signal.SIGSTOP)
     if "progress" in actions:
         context.progress(name)
     if "checkpoint" in actions:

@@ -23,6 +23,7 @@ from django_dhara import signals
 from django_dhara.tasks import task
 from tests.app.models import Note
 from tests.app.tasks import mark
+from tests.support.children import own_worker
 
 
 def _leave_raw():
@@ -293,7 +294,7 @@ async def ahold_interpreter(name, seconds):
 def kill_parent(name):
     """Kills the process that has started this one."""
     mark(name)
-    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(own_worker(), signal.SIGKILL)
     time.sleep(10)
 
 

@@ -1,6 +1,7 @@
 """The fixtures of the tests with real processes."""
 
 from tests.support.servers import (
+    both_start_methods,  # noqa: F401
     crew,  # noqa: F401
     database,  # noqa: F401
     own_cluster,  # noqa: F401

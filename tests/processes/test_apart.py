@@ -8,6 +8,8 @@ from tests.support.children import lives, where
 from tests.support.commands import ask
 from tests.support.polling import until
 
+pytestmark = pytest.mark.usefixtures("both_start_methods")
+
 
 @pytest.mark.parametrize("name", ["obey", "aobey"])
 def test_a_suspect_runs_in_a_child_process_and_can_be_canceled(crew, database, name):

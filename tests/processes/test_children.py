@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.children import cancel, children_of, lives, where
+from tests.support.children import NO_SPLIT, cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
+
+pytestmark = pytest.mark.usefixtures("both_start_methods")
 
 
 @pytest.fixture
@@ -248,7 +250,9 @@ def test_a_worker_exits_although_the_processes_of_a_pool_were_stopped_with_it(cr
 
 
 def test_the_worker_exits_with_a_reason_if_children_cannot_start(crew, database, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import os, sys\nif 'run.child' in str(sys.orig_argv): os._exit(9)\n")
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, sys\nif 'dhara-child' in sys.orig_argv: os._exit(9)\n" + NO_SPLIT
+    )
     path = os.pathsep.join([str(tmp_path), str(Path.cwd())])
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=path)
     worker.says("child processes failed to start: exit code 9")

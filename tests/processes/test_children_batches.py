@@ -9,6 +9,8 @@ import pytest
 from tests.support.children import cancel
 from tests.support.polling import until
 
+pytestmark = pytest.mark.usefixtures("both_start_methods")
+
 NAMES = "abcdefgh"
 #: The position of the run that misbehaves.
 MIDDLE = 3

@@ -16,8 +16,10 @@ from django_dhara.health import checks
 from django_dhara.run.child_main import STOP_SECONDS, Child
 from django_dhara.run.state import Run
 from example_project.localdb.place import PROJECT
-from tests.support.children import cancel, children_of, lives, where
+from tests.support.children import NO_SPLIT, cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
+
+pytestmark = pytest.mark.usefixtures("both_start_methods")
 
 SLOW = pytest.mark.slow
 
@@ -117,7 +119,7 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import os, sys, time\n"
         f"while 'dhara' in ' '.join(sys.orig_argv) and '-c' in sys.orig_argv and not os.path.exists({str(go)!r}):\n"
-        "    time.sleep(0.1)\n"
+        "    time.sleep(0.1)\n" + NO_SPLIT
     )
     worker = crew.start("--processes", "2", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
     try:
@@ -280,8 +282,8 @@ def test_a_child_is_replaced_after_max_tasks_per_child(crew, database):
 @pytest.mark.slow
 def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
-        "import sys\nif 'run.child' in str(sys.orig_argv):\n"
-        "    import django_dhara\n    django_dhara.__version__ = '99'\n"
+        "import sys\nif 'dhara-child' in sys.orig_argv:\n"
+        "    import django_dhara\n    django_dhara.__version__ = '99'\n" + NO_SPLIT
     )
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
     worker.says("Restart this worker if the code has changed.", seconds=30)

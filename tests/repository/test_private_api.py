@@ -1419,6 +1419,33 @@ def test_a_process_can_ask_to_be_killed_with_its_parent():
     assert subprocess.check_output([sys.executable, "-ISc", code], text=True) == "0 0 9\n"
 
 
+@relies_on("Python", "_target", "run/fork_safety.py")
+def test_a_thread_remembers_its_function():
+    """Its module shows whether the thread belongs to Sentry or OpenTelemetry, which start it again in a fork."""
+    assert threading.Thread(target=print)._target is print
+
+
+@relies_on("Python", "_registry", "run/fork_safety.py")
+def test_pending_finalizers_can_be_listed():
+    """A fork must not call those of the preloaded process when it exits."""
+    finalizer = weakref.finalize(owner := threading.Event(), int)
+    assert finalizer in weakref.finalize._registry
+    del owner
+
+
+@relies_on("Python", "_shutdown", "run/preloader_main.py")
+def test_a_process_can_wait_for_its_threads_as_at_its_exit():
+    """A fork ends with `os._exit()`, but first lets the jobs of its thread pools finish, as an interpreter does."""
+    code = """if True:
+        import concurrent.futures, os, threading, time
+        pool = concurrent.futures.ThreadPoolExecutor()
+        pool.submit(lambda: time.sleep(0.1) or print("done", flush=True))
+        threading._shutdown()
+        os._exit(0)
+    """
+    assert subprocess.check_output([sys.executable, "-ISc", code], text=True) == "done\n"
+
+
 @relies_on("Python", "getrefcount", "database/spare_connections.py")
 def test_a_cursor_adds_to_the_reference_count_of_its_connection(own):
     """A session is not passed on while a cursor of the previous run could still use it."""

@@ -17,7 +17,7 @@ class DyingProcess:
 
     starts_run, pid = True, 0
 
-    def spawn(self, folder, gate):
+    def spawn(self, folder, gate, launch):
         self.gate, self.messages = gate, []
         self.connection, workers_end = Pipe()
         return self, workers_end

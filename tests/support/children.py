@@ -4,16 +4,45 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from django_dhara.run.preloader_main import NAME
 from tests.support.polling import until
+
+#: For `sitecustomize.py`: gives only the worker a socket, so that its preloaded process has to be a new interpreter.
+NO_SPLIT = "import socket, sys\nends = 'dhara-child' in sys.orig_argv or socket.socketpair()\n"
 
 
 def children_of(worker):
-    """The processes that a worker has started."""
-    return {int(pid) for pid in Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split()} | {
-        int(pid)
-        for thread in Path(f"/proc/{worker.pid}/task").iterdir()
-        for pid in (thread / "children").read_text().split()
-    }
+    """The processes that a worker has started, with the forks of a preloaded process instead of that process."""
+    children, preloaders = _started_by(worker.pid), preloaders_of(worker)
+    return (children - preloaders).union(*map(_started_by, preloaders))
+
+
+def preloaders_of(worker):
+    return {pid for pid in _started_by(worker.pid) if _is_preloader(pid)}
+
+
+def own_worker():
+    """In a child process: the id of its worker."""
+    parent = os.getppid()
+    return (
+        int(Path(f"/proc/{parent}/stat").read_text().rpartition(") ")[2].split()[1])
+        if _is_preloader(parent)
+        else parent
+    )
+
+
+def _is_preloader(pid):
+    with suppress(OSError):  # it has just ended
+        return Path(f"/proc/{pid}/comm").read_text().strip() == NAME
+    return False
+
+
+def _started_by(parent):
+    pids = set()
+    for thread in Path(f"/proc/{parent}/task").glob("*"):
+        with suppress(OSError):  # the thread has just ended
+            pids.update(map(int, (thread / "children").read_text().split()))
+    return pids
 
 
 def lives(pid):

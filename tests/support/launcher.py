@@ -17,6 +17,7 @@ import subprocess
 import sys
 import weakref
 from contextlib import suppress
+from pathlib import Path
 
 from example_project.localdb.place import PROJECT
 
@@ -216,6 +217,7 @@ if __name__ == "__main__":
 
     gc.freeze()  # a collection in a fork would copy all these pages
     sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
+    __spec__, __file__ = None, str(Path("manage.py").absolute())  # the script that children are to run
     if is_usual:
         _read_settings()
     execute_from_command_line(sys.argv)

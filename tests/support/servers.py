@@ -37,6 +37,12 @@ def crew(database, tmp_path):
     crew.end()
 
 
+@pytest.fixture(params=["spawn", "auto"], ids=["spawn", "fork"])
+def both_start_methods(request, monkeypatch):
+    """Run the test with new interpreters as children, and with forks."""
+    monkeypatch.setitem(processes.DEFAULTS, "DHARA_START_METHOD", request.param)
+
+
 @pytest.fixture
 def proxy(database):
     """A breakable proxy to the test database. Pass its `env` to a worker to connect through it."""

@@ -26,9 +26,10 @@ from django_dhara.maintenance.pruner import Pruner
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
-from django_dhara.management import console, flags, reload, worker_flags
+from django_dhara.management import child_entry, console, flags, reload, worker_flags
 from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
-from django_dhara.run import forks, hangup, output, terminal_mode
+from django_dhara.run import forks, hangup, interpreters, output, terminal_mode
+from django_dhara.run.child_starter import ChildStarter
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
@@ -50,7 +51,10 @@ class Command(flags.Command):
 
     def run_from_argv(self, argv: list[str]) -> None:
         self._owns_command_line = argv[1:] == sys.argv[1:]
-        super().run_from_argv(argv)
+        if self._owns_command_line and interpreters.received_values():
+            child_entry.main()
+        else:
+            super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         self.require_posix()
@@ -214,6 +218,7 @@ class Command(flags.Command):
                 name=options["name"] or _default_name(options),
                 burst=options["burst"],
                 max_tasks=options["max_tasks"],
+                starter=self._build_starter(backend_options),
             )
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
@@ -229,6 +234,13 @@ class Command(flags.Command):
             worker.services.append(Scheduler(backend, backend_options, worker.run_on_signal_thread))
         worker.services += _build_senders(worker, is_burst=options["burst"])
         return worker
+
+    def _build_starter(self, options: Options) -> ChildStarter:
+        starter = ChildStarter(options, interpreters.find_script() if self._owns_command_line else "")
+        if self._owns_command_line and options.processes and options.start_method != "spawn":
+            registry.discover()
+            starter.preload()
+        return starter
 
     def _open_heartbeat_file(self, path: str) -> HeartbeatFile:
         heartbeat_file = HeartbeatFile(path)

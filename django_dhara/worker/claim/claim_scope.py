@@ -117,4 +117,4 @@ class ClaimScope:
 
 def _get_claimed_kinds(claims: Iterable[Claim]) -> set[str]:
     kinds = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
-    return kinds | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}
+    return kinds | {"suspect", "repeated suspect", "shared suspect"} if any(c.is_suspect for c in claims) else kinds

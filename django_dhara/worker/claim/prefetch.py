@@ -47,10 +47,12 @@ class Demand(NamedTuple):
     suspects: int
     #: The paths of the functions to exclude, because this process cannot import them or has no capacity for them.
     left_out: list[str]
-    #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect".
+    #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect", "shared suspect".
     kinds: frozenset[str]
     #: The highest suspicion level to accept. The level shows how likely a task is to have crashed a worker.
     suspicion: int = REPEATED
+    #: The functions whose suspects are accepted even so, if they may share a child process.
+    sharing: Collection[str] = ()
 
 
 class Load(NamedTuple):

@@ -16,7 +16,7 @@ import psycopg
 from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.database.sql import Execute
+from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, Ending, QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
@@ -63,6 +63,7 @@ class SafeClaimer:
             self._worker,
             suspects=demand.suspects,
             suspicion=demand.suspicion,
+            sharing=demand.sharing,
             lease_seconds=self._options.lease_seconds,
             unknown=demand.left_out,
             view=view,
@@ -95,7 +96,14 @@ class SafeClaimer:
 
     def _get_claim_settings(self, demand: Demand) -> ClaimSettings:
         options = self._options
-        return ClaimSettings(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
+        return ClaimSettings(
+            self._worker,
+            options.lease_seconds,
+            demand.suspects,
+            options.max_lost,
+            demand.suspicion,
+            array(list(demand.sharing)),
+        )
 
     def claim_held(self, execute: Execute, limit_claimer: LimitClaimer, demand: Demand) -> list[Claim]:
         """Claim tasks with limits. Unreadable rows are handled as in `claim()`."""

@@ -121,7 +121,7 @@ class Registration:
         execute(_UPDATE_SLOTS, {"id": self._id, "slots": slots})
         self._slots = slots
 
-    def update_memory(self, execute: Execute, children: Iterable[int]) -> None:
+    def update_memory(self, execute: Execute, children: Iterable[int], *, are_forks: bool = False) -> None:
         """Update the stored memory usage of this process and its children, if it has changed.
 
         This happens at most once per heartbeat. It uses a separate statement, so that an error here cannot make a lease
@@ -131,7 +131,7 @@ class Registration:
         if now < self._memory_at:
             return
         self._memory_at = now + self._options.renew_seconds
-        used = memory.resident(children)
+        used = memory.proportional(children) if are_forks else memory.resident(children)
         if used is None or abs(used - self._memory) <= used * MEMORY_STEP:
             return
         if execute(_UPDATE_MEMORY, {"id": self._id, "memory": used}):

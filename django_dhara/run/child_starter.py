@@ -1,0 +1,160 @@
+"""Decides how each child process of a worker starts: as a fork of the preloaded process, or as a new interpreter."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+
+from django.conf import settings
+
+from django_dhara.conf import Options
+from django_dhara.run import fork_safety, interpreters
+from django_dhara.run.child_process import START_SECONDS, ChildProcess, Process
+from django_dhara.run.preloader import Preloader, UnsafeFork
+from django_dhara.telemetry import log_lines
+
+
+class ChildStarter:
+    """Starts child processes, and owns the preloaded process. Safe to use from any thread.
+
+    Args:
+        script: what the worker is running, if that has passed its command line to Django; see `interpreters.py`.
+    """
+
+    def __init__(self, options: Options | None = None, script: str = "") -> None:
+        options = options or Options()
+        self._is_forced = options.start_method == "fork"
+        self._may_fork = options.start_method != "spawn" and fork_safety.is_supported()
+        if self._is_forced and not self._may_fork:
+            log_lines.FORK_UNSUPPORTED.log()
+        self._scripts = _Scripts(script, is_preferred=options.children_run_script)
+        self._preloader: Preloader | None = None
+        #: The children that are not ready yet.
+        self.starting: set[ChildProcess] = set()
+        self._has_forked = self._is_closed = False
+        self._lock = threading.Lock()
+
+    @property
+    def can_start(self) -> bool:
+        return self._scripts.has_any
+
+    @property
+    def is_forking(self) -> bool:
+        """Whether children are known to be forks, which share most of their memory."""
+        return self._may_fork and self._has_forked
+
+    @property
+    def preloaded(self) -> list[int]:
+        """The id of the preloaded process, if there is one."""
+        return [preloader.pid] if (preloader := self._preloader) else []
+
+    def preload(self) -> None:
+        """Split the preloaded process off from this one, which saves loading the project a second time.
+
+        Call this after the tasks are imported, and before the worker and its threads are created. If it is not safe,
+        a new interpreter tries later. That one has not run the system checks, which may have been the cause.
+        """
+        if self._may_fork:
+            fork_safety.close_connections()
+            if self._is_forced or not fork_safety.find_obstacles():
+                with suppress(OSError):  # if the shortage lasts, the start of the first child reports it
+                    self._preloader = Preloader.split_off()
+
+    def start(self, folder: str | None, deadline: float) -> ChildProcess:
+        """Start a child, and wait until it is ready. The caller must remove it from `starting`.
+
+        Raises:
+            OSError: the child has failed, or was not ready by the monotonic `deadline`.
+        """
+        deadline = min(deadline, monotonic() + START_SECONDS)
+        self.starting.add(child := ChildProcess(folder, partial(self._launch, deadline)))
+        if reason := child.wait_until_ready(deadline):
+            child.close()
+            self.starting.discard(child)
+            raise OSError(reason)
+        self._scripts.confirm()
+        return child
+
+    def _launch(self, deadline: float, folder: str | None, descriptors: Sequence[int]) -> Process:
+        if preloader := self._get_preloader(folder):
+            try:
+                process = preloader.fork(descriptors, deadline, is_forced=self._is_forced)
+            except UnsafeFork as obstacles:
+                self._stop_forking(obstacles)
+            except OSError:
+                if self._may_fork:  # otherwise, another thread has just ended the preloaded process
+                    raise
+            else:
+                self._has_forked = True
+                return process
+        return self._scripts.spawn(folder, descriptors, "child")
+
+    def _get_preloader(self, folder: str | None) -> Preloader | None:
+        with self._lock:
+            if self._is_closed:
+                raise OSError("the worker is stopping")
+            if self._preloader and not self._preloader.is_alive:
+                self._preloader.end()
+                self._preloader = None
+                if self._has_forked:
+                    log_lines.PRELOADER_ENDED.log_throttled("")
+            if self._may_fork and not self._preloader:
+                self._preloader = Preloader.spawn(lambda control: self._scripts.spawn(folder, [control], "preloader"))
+            return self._preloader
+
+    def _stop_forking(self, obstacles: UnsafeFork) -> None:
+        with self._lock:
+            was_forking, self._may_fork = self._may_fork, False
+        if was_forking:
+            log_lines.FORK_UNSAFE.log(reason=obstacles)
+        self.unload()
+
+    def unload(self) -> None:
+        """End the preloaded process. It starts again when a child is needed."""
+        with self._lock:
+            preloader, self._preloader = self._preloader, None
+        if preloader:
+            preloader.end()
+
+    def close(self) -> None:
+        """Start no more children, and kill those that are not ready."""
+        self._is_closed = True
+        for child in list(self.starting):
+            child.end(0.0)
+
+
+class _Scripts:
+    """Finds out whether new interpreters can load the project with the worker's script, or without it.
+
+    If an interpreter exits by itself before any child has become ready, the next one tries the other way.
+    """
+
+    def __init__(self, script: str, *, is_preferred: bool) -> None:
+        ways = [script] * bool(script) + [""] * bool(settings.SETTINGS_MODULE)
+        self._ways = self._preferred_ways = ways if is_preferred else ways[::-1]
+        self.has_any = bool(ways)
+        #: The interpreters that have tried the first way.
+        self._trials: list[Process] = []
+        self._lock = threading.Lock()
+
+    def spawn(self, folder: str | None, descriptors: Sequence[int], role: interpreters.Role) -> Process:
+        with self._lock:
+            if any((code := trial.poll()) is not None and code >= 0 for trial in self._trials):
+                self._ways, self._trials = self._ways[::-1], []
+            process = interpreters.spawn(folder, descriptors, role, self._ways[0])
+            if len(self._ways) > 1:
+                self._trials.append(process)
+            return process
+
+    def confirm(self) -> None:
+        """Keep to the current way, because a child has become ready."""
+        with self._lock:
+            if not self._trials:
+                return
+            way, preferred = self._ways[0], self._preferred_ways[0]
+            self._ways, self._trials = [way], []
+        if way != preferred:
+            (log_lines.CHILDREN_NEED_SCRIPT if way else log_lines.CHILDREN_SKIP_SCRIPT).log(script=way or preferred)

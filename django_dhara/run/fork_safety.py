@@ -1,0 +1,146 @@
+"""Finds out whether a process that has loaded the project can be forked, and separates a fork from that process.
+
+A fork has only the thread that made it, and shares all sockets and open files with its parent. Sentry and OpenTelemetry
+start their threads again by themselves, so only their connections need care. Linux only.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import stat
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from socket import socket
+from types import FrameType, FunctionType, ModuleType
+from typing import Any, TypeVar
+
+from django.core.cache import caches
+from django.db import connections
+
+from django_dhara.run import isolation, output
+from django_dhara.telemetry import counters
+
+T = TypeVar("T")
+
+#: The modules whose threads a fork can do without. That of the supervisor only watches the worker's own parent.
+HARMLESS_THREADS = ("sentry_sdk.", "opentelemetry.", "django_dhara.management.supervisor.")
+#: How long Sentry gets to send its events before a fork. Each child would otherwise send them again.
+FLUSH_SECONDS = 2.0
+#: The modules and functions that return the objects through which Sentry and OpenTelemetry send their data.
+_SENDERS = {
+    "sentry_sdk": "get_client",
+    "opentelemetry.trace": "get_tracer_provider",
+    "opentelemetry.metrics": "get_meter_provider",
+    "opentelemetry._logs": "get_logger_provider",
+}
+_DESCRIPTORS = Path("/proc/self/fd")
+
+
+def is_supported() -> bool:
+    """Whether this is Linux, with a /proc that shows the ids which this process uses."""
+    return sys.platform == "linux" and Path("/proc/self").resolve().name == str(os.getpid())
+
+
+def close_connections() -> None:
+    """Close Django's connections to databases and caches, and its pools. All of them open again when they are used."""
+    isolation.close_all()
+    for connection in connections.all(initialized_only=True):
+        if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
+            connection.close_pool()
+    used_caches = caches.all(initialized_only=True)
+    for cache in used_caches:
+        cache.close()
+    if used_caches and (redis := sys.modules.get("redis")):  # the backends for Redis ignore close()
+        for pool in _find_referenced(used_caches, redis.ConnectionPool):
+            pool.disconnect()
+    if (sentry := sys.modules.get("sentry_sdk")) and threading.active_count() > 1:
+        sentry.flush(FLUSH_SECONDS)
+
+
+def find_obstacles(own_descriptors: Iterable[int] = ()) -> list[str]:
+    """Describe the threads that a fork would lack, and the sockets that it would share."""
+    threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+    sockets = set(_open_descriptors(stat.S_IFSOCK)).difference(own_descriptors)
+    if sockets:
+        sockets -= {each.sock.fileno() for each in _find_senders_connections() if each.sock}
+    return [
+        *(f"the thread {each.name!r}" for each in threads if not f"{_module_of(each)}.".startswith(HARMLESS_THREADS)),
+        *map(_describe_socket, sorted(sockets)),
+    ]
+
+
+def fork() -> int:
+    """Like `os.fork()`. The fork must call `separate()` next."""
+    output.flush()
+    gc.freeze()  # a collection in the fork would write to every object, and so copy all their pages
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about the harmless threads
+        return os.fork()
+
+
+def separate(*, keep: Iterable[int]) -> None:
+    """Call this in a new fork, so that it shares as little as a new interpreter would. `keep` has its own sockets."""
+    os.setsid()
+    if set(_open_descriptors(stat.S_IFSOCK)).difference(keep):
+        for connection in _find_senders_connections():
+            connection.close()
+    for descriptor in _open_descriptors(stat.S_IFREG):
+        with suppress(OSError):  # the process may no longer have the permission
+            _reopen_if_read_only(descriptor)
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]  # noqa: SLF001
+        finalizer.atexit = False  # the exit of one child must not delete a `TemporaryDirectory` of all
+    counters.ENQUEUED.take()
+
+
+def _module_of(thread: threading.Thread) -> str:
+    return str(getattr(getattr(thread, "_target", None) or thread, "__module__", ""))
+
+
+def _open_descriptors(kind: int) -> Iterator[int]:
+    """Yield the descriptors of this kind of file, except for the standard streams."""
+    for descriptor in [int(path.name) for path in _DESCRIPTORS.iterdir()]:
+        with suppress(OSError):  # it was that of the listing
+            if descriptor > 2 and stat.S_IFMT(os.fstat(descriptor).st_mode) == kind:
+                yield descriptor
+
+
+def _describe_socket(descriptor: int) -> str:
+    with suppress(OSError), socket(fileno=os.dup(descriptor)) as copy:
+        peer = copy.getpeername()
+        return f"a connection to {f'{peer[0]} port {peer[1]}' if isinstance(peer, tuple) else peer or 'a local socket'}"
+    return "an open socket"
+
+
+def _find_senders_connections() -> Iterator[HTTPConnection]:
+    getters = (getattr(sys.modules.get(module), name, None) for module, name in _SENDERS.items())
+    senders = (get() for get in getters if get)
+    return _find_referenced([getattr(sender, "transport", sender) for sender in senders], HTTPConnection)
+
+
+def _find_referenced(roots: Iterable[Any], kind: type[T]) -> Iterator[T]:
+    """Yield the objects of this kind that the roots own. Code, and anything that only code refers to, is skipped."""
+    remaining, seen = list(roots), set()
+    while remaining:
+        if id(each := remaining.pop()) in seen or issubclass(type(each), (type, ModuleType, FunctionType, FrameType)):
+            continue
+        seen.add(id(each))
+        if issubclass(type(each), kind):  # `isinstance()` would evaluate lazy objects
+            yield each
+        else:
+            remaining += gc.get_referents(each)
+
+
+def _reopen_if_read_only(descriptor: int) -> None:
+    """Give the fork its own position in the file. Otherwise, children would read from where another one has stopped."""
+    import fcntl
+
+    if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+        with (_DESCRIPTORS / str(descriptor)).open("rb", buffering=0) as copy:
+            copy.seek(os.lseek(descriptor, 0, os.SEEK_CUR))
+            os.dup2(copy.fileno(), descriptor, inheritable=os.get_inheritable(descriptor))

@@ -1,0 +1,238 @@
+"""Children are forked from a preloaded process, and share nothing with it that would make them misbehave."""
+
+import json
+import os
+import signal
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from threading import Thread
+
+import pytest
+
+from tests.support.children import children_of, lives, preloaders_of, where
+from tests.support.moving import redis_url  # noqa: F401
+from tests.support.polling import until
+from tests.support.processes import PROJECT, Crew
+
+NEW = {"DHARA_TEST_DEFAULTS": "1.1", "DHARA_LEASE_SECONDS": 30}
+TASKS = """
+import os
+from django_dhara import task
+LOADED_IN = os.getpid()
+{setup}
+@task
+def probe():
+    return {value}
+"""
+MANAGE = """
+import builtins, os, sys
+if __name__ == "__main__":
+    builtins.FROM_SCRIPT = True
+    {}
+    from django.core.management import execute_from_command_line
+    execute_from_command_line(sys.argv)
+"""
+#: The ways in which a preloaded process starts: split off before the worker, or as an interpreter for a suspect.
+WAYS = pytest.mark.parametrize("flags", [["--processes", "1"], []], ids=["split off", "on demand"])
+
+
+@pytest.fixture
+def probe(database, tmp_path):
+    """Evaluates an expression in two children of a project, whose module of tasks runs `setup`."""
+    crew = Crew(tmp_path, database, tmp_path, DHARA_TEST_DB=database.parameters["dbname"], **NEW)
+
+    def probe(value, setup="", *, flags=("--processes", "1"), settings="", script="", **env):
+        (tmp_path / "own_tasks.py").write_text(TASKS.format(setup=setup, value=value))
+        (tmp_path / "manage.py").write_text(MANAGE.format(script))
+        modules = "DHARA['TASK_MODULES'] = ['own_tasks']"
+        (tmp_path / "own_settings.py").write_text(f"from tests.settings import *\n{modules}\n{settings}")
+        tasks = [database.add("", function="own_tasks.probe", lost=int(not flags), max_attempts=2) for _ in range(2)]
+        env |= {"DJANGO_SETTINGS_MODULE": "own_settings", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
+        # `env` gives the worker an interpreter of its own, which runs this project's manage.py.
+        words = ["dhara_worker", "--burst", "--max-tasks-per-child", "1", *flags]
+        probe.worker = crew.run(*words, prefix=["env"], **env)
+        assert probe.worker.ends(60) == 0
+        assert [database.history(task) for task in tasks] == [[], []]
+        return [database.task(task)["result"] for task in tasks]
+
+    yield probe
+    crew.end()
+
+
+@WAYS
+def test_forks_share_no_random_numbers_files_or_sessions(probe, flags):
+    setup = """
+import random, tempfile
+from django.db import connection
+from django_dhara.encoding.ids import new_id_as_text
+random.seed(1)
+source, folder = open(__file__, "rb", buffering=0), tempfile.TemporaryDirectory()
+source.read(1)
+def session():
+    return connection.cursor().execute("SELECT pg_backend_pid()").fetchone()[0]
+first_session, _ = session(), new_id_as_text()
+"""
+    same = "[LOADED_IN, source.read(9).decode(), os.path.isdir(folder.name), session() == first_session]"
+    different = "[os.getpid(), random.random(), new_id_as_text()[-12:], session()]"
+    first, second = probe(f"{same}, {different}", setup, flags=flags)
+    assert first[0] == second[0] == [first[0][0], "import os", True, False]
+    assert (first[0][0] == probe.worker.pid) == bool(flags)
+    assert not set(first[1]) & set(second[1])
+
+
+def test_forks_do_not_share_the_generator_of_numpy(probe):
+    pytest.importorskip("numpy")
+    first, second = probe("LOADED_IN, numpy.random.random()", "import numpy.random\nnumpy.random.random()")
+    assert (first[0], first[1] == second[1]) == (second[0], False)
+
+
+def test_the_pool_and_the_cache_that_the_project_has_used_do_not_prevent_forks(probe, redis_url):
+    settings = f"""
+DATABASES["default"]["OPTIONS"] = DATABASES["default"].get("OPTIONS", {{}}) | {{"pool": True}}
+CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": {redis_url!r}}}}}
+"""
+    setup = """
+from django.core.cache import cache
+from tests.app.models import Effect
+cache.set("rows", Effect.objects.count())
+"""
+    results = probe("LOADED_IN, cache.get('rows'), Effect.objects.count()", setup, settings=settings)
+    assert results == [[probe.worker.pid, 0, 0]] * 2
+
+
+@pytest.fixture
+def collector():
+    """An HTTP server that keeps its connections open, and records the path and the client's port of each request."""
+    requests = []
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            requests.append((self.path, self.client_address[1]))
+            self.send_response(200)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, *args): ...
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+        yield server.server_port, requests
+        server.shutdown()
+
+
+def test_sentry_and_opentelemetry_work_in_forks_through_connections_of_their_own(probe, collector, tmp_path):
+    port, requests = collector
+    setup = f"""
+import sentry_sdk
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from tests.support.observers import Spans
+trace.set_tracer_provider(provider := TracerProvider())
+provider.add_span_processor(BatchSpanProcessor(Spans("spans")))
+sentry_sdk.init(dsn="http://key@127.0.0.1:{port}/1", auto_enabling_integrations=False, send_client_reports=False)
+sentry_sdk.capture_message("loaded")
+def report():
+    trace.get_tracer("own").start_span("own").end()
+    sentry_sdk.capture_message("ran")
+    return LOADED_IN
+"""
+    assert probe("report()", setup, no_proxy="127.0.0.1") == [probe.worker.pid] * 2
+    assert len(requests) == len(set(requests)) == 3
+    spans = [json.loads(line) for line in (tmp_path / "spans").read_text().splitlines()]
+    assert len(spans) == len({span["context"]["trace_id"] for span in spans}) == 2
+
+
+@pytest.mark.parametrize(
+    ("setup", "reason"),
+    [
+        ("from threading import *\nThread(target=Event().wait, name='poller', daemon=True).start()", "thread 'poller'"),
+        ("import socket\nends = socket.socketpair()", "a connection to a local socket"),
+    ],
+    ids=["thread", "socket"],
+)
+def test_children_are_new_interpreters_if_forks_would_not_be_safe(probe, setup, reason):
+    assert probe("LOADED_IN == os.getpid()", setup) == [True, True]
+    assert probe.worker.log.count(reason) == 1
+
+
+def test_forks_can_be_forced(probe):
+    setup = "import socket\nends = socket.socketpair()"
+    assert probe("LOADED_IN", setup, DHARA_START_METHOD="fork") == [probe.worker.pid] * 2
+
+
+@pytest.mark.parametrize(
+    ("env", "is_reached"),
+    [({}, True), ({"DHARA_START_METHOD": "spawn"}, True), ({"DHARA_TEST_DEFAULTS": "1.0"}, False)],
+    ids=["fork", "spawn", "1.0"],
+)
+def test_children_have_what_manage_py_has_set_up(probe, env, is_reached):
+    assert probe("hasattr(builtins, 'FROM_SCRIPT')", "import builtins", flags=[], **env) == [is_reached] * 2
+
+
+def test_children_run_manage_py_under_the_old_defaults_if_the_settings_need_it(probe):
+    assert probe("1", settings="FROM_SCRIPT", DHARA_TEST_DEFAULTS="1.0") == [1, 1]
+    assert "Set CHILDREN_RUN_SCRIPT" in probe.worker.log
+
+
+def test_children_start_without_a_manage_py_that_can_only_run_once(probe):
+    assert probe("1", flags=[], script="os.mkdir('once')") == [1, 1]
+    assert "could only start without running" in probe.worker.log
+
+
+def test_a_worker_with_threads_has_no_preloaded_process_until_it_needs_a_child(crew, database):
+    worker = crew.start(**NEW)
+    database.add("count", "on a thread")
+    assert (where(database, "on a thread"), preloaders_of(worker)) == (worker.pid, set())
+    database.add("count", "suspect", lost=1)
+    assert where(database, "suspect") in children_of(worker)
+    [preloader] = preloaders_of(worker)
+    assert len(list(Path(f"/proc/{preloader}/task").iterdir())) == 1
+    assert worker.stop() == 0
+    assert not lives(preloader)
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+def test_children_outlive_the_preloaded_process_and_are_still_supervised(crew, database, fault):
+    worker = crew.start("--processes", "2", **NEW)
+    stuck = database.add("spin", "stuck", 600, timeout=3.0, max_attempts=1)
+    crashing = database.add("nap", "crashing", 600, max_attempts=1)
+    children = where(database, "stuck"), where(database, "crashing")
+    [preloader] = preloaders_of(worker)
+    os.kill(preloader, fault)
+    until(lambda: fault == signal.SIGSTOP or not lives(preloader))
+    assert all(map(lives, children))
+    os.kill(children[1], signal.SIGKILL)
+    until(lambda: database.states(stuck, crashing) == ["DEAD"] * 2)
+    assert (database.history(stuck), lives(children[0])) == (["TIMED_OUT"], False)
+    assert "exit code is unknown" in database.value("SELECT message FROM dhara_attempt WHERE task_id = %s", crashing)
+    if fault == signal.SIGKILL:
+        database.add("count", "later")
+        assert where(database, "later") in children_of(worker)
+        worker.says("is started again")
+    assert worker.stop() == 0
+
+
+def test_the_preloaded_process_and_a_stuck_fork_die_with_their_worker(crew, database):
+    worker = crew.start("--processes", "1", **NEW)
+    task = database.add("match", "(a+)+$", "a" * 60 + "b")
+    until(lambda: database.states(task) == ["RUNNING"])
+    [preloader], [child] = preloaders_of(worker), children_of(worker)
+    os.kill(preloader, signal.SIGSTOP)
+    worker.kill()
+    until(lambda: not lives(preloader) and not lives(child))
+
+
+def test_the_memory_limit_counts_what_forks_share_only_once(crew, database):
+    limit = 4 * int(crew.start("--queues", "other").megabytes)
+    worker = crew.start("--processes", "8", "--max-memory-mb", str(limit), **NEW)
+    until(lambda: len(children_of(worker)) == 8)
+    task = database.add("nap", "measured meanwhile", 1)
+    until(lambda: database.states(task) == ["COMPLETED"])
+    resident = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in children_of(worker))
+    assert resident * os.sysconf("SC_PAGE_SIZE") > limit * 2**20
+    assert worker.lives
+    assert "MAX_MEMORY_MB" not in worker.log
