@@ -27,7 +27,7 @@ class Contender:
             environment) or ``"node"``.
         requirements: Pinned packages of its environment: for pip, or for
             npm when ``ecosystem`` is ``"node"``.
-        ecosystem: ``"ours"`` runs in the interpreter of the suite.
+        ecosystem: ``"ours"`` runs in the interpreter of the suite, unless it has requirements.
         remaining: The tasks not finished yet.
         settings: One line for ``RESULTS.md``: the settings that it runs with.
         needs_redis: Whether a Redis server is started for it, empty for each

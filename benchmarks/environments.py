@@ -32,7 +32,8 @@ def prepare(contender: Contender) -> tuple[list[str], dict[str, str]]:
     if contender.ecosystem == "ours":
         earlier = [str(_unpacked(contender.commit))] if contender.commit else []
         variables["PYTHONPATH"] = os.pathsep.join([*earlier, str(ROOT)])
-        return _command(contender, sys.executable), variables
+        if not contender.requirements:
+            return _command(contender, sys.executable), variables
     folder = _folder(contender)
     if not (folder / "complete").exists():
         _make(contender, folder)
@@ -75,8 +76,9 @@ def _command(contender: Contender, python: str) -> list[str]:
 
 
 def _folder(contender: Contender) -> Path:
-    named = "\n".join([*contender.requirements, *([sys.version] if contender.ecosystem == "python" else [])])
-    return _cache() / f"{contender.name}-{hashlib.sha256(named.encode()).hexdigest()[:10]}"
+    named = "\n".join([*contender.requirements, *([sys.version] if contender.ecosystem != "node" else [])])
+    name = contender.name.split()[0]  # without " at COMMIT", so that all commits share an environment
+    return _cache() / f"{name}-{hashlib.sha256(named.encode()).hexdigest()[:10]}"
 
 
 def _make(contender: Contender, folder: Path) -> None:

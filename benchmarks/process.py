@@ -123,6 +123,16 @@ def family_cpu_seconds(pids: Sequence[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def family_megabytes(pids: Sequence[int]) -> float:
+    """The PSS of these processes and their descendants, in which each shared page is divided among its users."""
+    kilobytes = 0
+    for pid in family(pids):
+        with suppress(OSError):
+            lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+            kilobytes += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+    return kilobytes / 1024
+
+
 def parent_of(pid: int) -> int:
     """The id of a process's parent."""
     return int(_status(pid)[1])

@@ -8,6 +8,8 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import psycopg
@@ -76,6 +78,16 @@ class Lane:
                 yield Trial(self, database, workload, stack)
         finally:
             self.server.drop(database)
+
+    def with_packages(self, packages: Sequence[str]) -> Lane:
+        """This lane, with its driver in another environment that also has these packages.
+
+        Raises:
+            NotInstalled
+        """
+        lane, requirements = copy(self), (*self.contender.requirements, *packages)
+        lane.command, lane.variables = prepare(replace(self.contender, requirements=requirements))
+        return lane
 
     def further_template(self, name: str, statements: Sequence[str | tuple[object, ...]], workload: str = "") -> str:
         """Another template, created on first use by applying SQL and driver commands to the contender's template."""

@@ -118,7 +118,7 @@ def worker(slots: int) -> None:
     flag = "--async-concurrency" if "--async" in sys.argv else "--concurrency"
     flags = [flag, str(slots)] if slots else []
     if harness.PROCESSES:
-        flags = ["--processes", harness.PROCESSES]
+        flags = ["--processes", harness.PROCESSES, *harness.CHILD_FLAGS]
     execute_from_command_line(["manage.py", "dhara_worker", *flags])
 
 

@@ -13,8 +13,9 @@ INSTALLED_APPS = ["django_dhara", "benchmarks.ours"]
 if django.VERSION < (6, 0):
     INSTALLED_APPS.append("django_tasks")
 DATABASES = {"default": harness.django_database(int(os.environ.get("BENCH_CONN_MAX_AGE", "60")))}
-# The site of W9.
-ROOT_URLCONF = "benchmarks.ours.urls"
+# The site of W9. The system checks import it, so W28 leaves it out: both of its queues must load the same site.
+if harness.WORKLOAD != "W28":
+    ROOT_URLCONF = "benchmarks.ours.urls"
 ALLOWED_HOSTS = ["127.0.0.1"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
 if not __version__.startswith(("0.", "1.0")):  # earlier commits would refuse it

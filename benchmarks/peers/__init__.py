@@ -16,7 +16,7 @@ from benchmarks.peers.redis import count
 _PSYCOPG = "psycopg[binary]==3.3.9"
 _DJANGO = "Django==6.1.3"
 #: Most of a real task's time is spent in these two packages, so Celery gets the versions that django_dhara runs with.
-_SAME_ORM = (f"Django=={django.__version__}", f"psycopg[binary]=={psycopg.__version__}")
+SAME_ORM = (f"Django=={django.__version__}", f"psycopg[binary]=={psycopg.__version__}")
 
 
 def _unacknowledged(variables: Mapping[str, str]) -> int:
@@ -49,12 +49,13 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="celery",
         driver=("{python}", "peers/celery/driver.py"),
-        requirements=("celery[redis]==5.7.0", "redis==8.1.0", "hiredis==3.5.0", *_SAME_ORM),
+        requirements=("celery[redis]==5.7.0", "redis==8.1.0", "hiredis==3.5.0", *SAME_ORM),
         ecosystem="python",
         remaining=_unacknowledged,
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
         "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
-        "W16: results in Redis; W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000",
+        "W16: results in Redis; W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000; "
+        "W28: as in W19, with prefork and prefetch 1",
         needs_redis=True,
         slow=0.2,
     ),

@@ -7,15 +7,16 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from benchmarks import arguments, estimate, pairs, plots, results, table
+from benchmarks import arguments, environments, estimate, pairs, plots, results, table
 from benchmarks.measure import medians, percentile, rare_pause, rate
 from benchmarks.ours.done import exact_rate
-from benchmarks.process import DriverFailed, Process, family_cpu_seconds
+from benchmarks.process import DriverFailed, Process, family, family_cpu_seconds, family_megabytes
 from benchmarks.progress import Progress
 from benchmarks.run import count_steps, steps
 from benchmarks.targets import Target, judge
@@ -175,6 +176,28 @@ def test_cpu_time_includes_children_that_have_ended():
         assert family_cpu_seconds([shell.pid]) >= 0.08
 
 
+def test_memory_and_cpu_time_include_grandchildren_with_their_own_sessions():
+    code = """
+import os, time
+if os.fork() == 0:
+    if os.fork() == 0:
+        os.setsid()
+        while time.process_time() < 0.2: pass
+        os._exit(0)
+    os.wait()
+    shared = b"x" * 100 * 2**20
+    if os.fork() == 0:
+        os.setsid()
+        print(flush=True)
+os.read(0, 1)
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        assert len(family([worker.pid])) == 3
+        assert family_cpu_seconds([worker.pid]) >= 0.18
+        assert 100 < family_megabytes([worker.pid]) < 190  # the shared pages count once
+
+
 def test_medians_are_of_the_rounds_that_have_the_figure():
     assert medians([{"a": 1.0, "b": 5.0}, {"a": 9.0}, {"a": 2.0}]) == {"a": 2.0, "b": 5.0}
 
@@ -291,6 +314,14 @@ def test_a_pair_changes_places_each_round(monkeypatch):
     [workload] = given.workloads
     order = [each.commit for n in range(2) for _, each in steps(workload, given.contenders, given.scale, n)]
     assert order == ["", "abc", "abc", ""]
+
+
+def test_the_site_with_large_imports_runs_on_dhara_and_celery_and_only_dhara_is_killed():
+    given = arguments.parse(["W28"])
+    assert [(part, each.name) for part, each in steps(WORKLOADS["W28"], given.contenders, Scale(), 0)] == [
+        ("a child for each task", "django-dhara"), ("a child for each task", "celery"),
+        ("8 children", "django-dhara"), ("8 children", "celery"), ("a killed worker", "django-dhara"),
+    ]  # fmt: skip
 
 
 def test_long_parts_are_measured_only_once():
@@ -455,6 +486,18 @@ assert registry.limited
 """
     given = {"DJANGO_SETTINGS_MODULE": "benchmarks.ours.settings", "BENCH_DSN": "dbname=unused", "BENCH_WORKLOAD": "W1"}
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=os.environ | given, check=True)
+
+
+def test_extra_packages_go_into_one_environment_that_all_commits_share(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(arguments, "commit_of", str)
+    monkeypatch.setattr(environments, "_run", lambda command, folder: None)
+    pair = arguments.parse(["W28", "--against", "abc"]).contenders
+    assert environments.prepare(pair[0])[0][0] == sys.executable
+    (ours, _), (earlier, variables) = [environments.prepare(replace(each, requirements=("pandas",))) for each in pair]
+    assert ours == earlier
+    assert Path(ours[0]).is_relative_to(tmp_path)
+    assert variables["PYTHONPATH"].endswith(f"commit-abc{os.pathsep}{ROOT}")
 
 
 def test_a_failing_driver_reports_its_last_output():

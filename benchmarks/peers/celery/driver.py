@@ -14,12 +14,14 @@ import celery
 sys.path.insert(0, str(Path(__file__).parents[1] / "shared"))
 import harness
 
-if harness.WORKLOAD == "W19":  # Celery looks for Django when the app is created
+if harness.WORKLOAD in {"W19", "W28"}:  # Celery looks for Django when the app is created
     import django
 
     os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     django.setup()
     import orders
+if harness.WORKLOAD == "W28":
+    import heavy_site
 
 app = celery.Celery("benchmark", broker=os.environ.get("BENCH_REDIS"))
 app.conf.update(
@@ -63,6 +65,12 @@ def change(i):
     orders.change(i)
 
 
+@app.task(name="collect")
+def collect(i):
+    """Run a full garbage collection."""
+    heavy_site.collect()
+
+
 class Producer:
     """Publishes over one connection."""
 
@@ -96,7 +104,7 @@ def worker(slots):
     threads = 10 if harness.WORKLOAD == "W19" else 20 if harness.SHORT else slots
     pool = [f"--pool={'prefork' if harness.PROCESSES else 'threads'}", f"--concurrency={harness.PROCESSES or threads}"]
     quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=WARNING"]
-    app.worker_main(["--quiet", "worker", *pool, *quiet])
+    app.worker_main(["--quiet", "worker", *pool, *harness.CHILD_FLAGS, *quiet])
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Django settings for Celery in W19."""
+"""Django settings for Celery in W19 and W28."""
 
 import harness
 

@@ -23,6 +23,8 @@ SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16", "W19"}
 LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
 #: The number of child processes that a worker uses instead of threads, or empty.
 PROCESSES = os.environ.get("BENCH_PROCESSES", "")
+#: The flag that replaces a child after so many tasks, if any. It is the same for django_dhara and Celery.
+CHILD_FLAGS = [f"--max-tasks-per-child={n}"] if (n := os.environ.get("BENCH_MAX_TASKS_PER_CHILD")) else []
 #: The number of steps in each task of W22.
 STEPS = 100
 _WATCHED_SECONDS = 0.1
@@ -207,9 +209,8 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    fill.add_argument(
-        "function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change", "steps"]
-    )
+    functions = ["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change", "steps", "collect", "linger"]
+    fill.add_argument("function", choices=functions)
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)
