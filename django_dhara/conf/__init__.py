@@ -1,5 +1,6 @@
 """Reads and validates the settings: each backend's `OPTIONS`, and the project-wide `DHARA` setting.
 
+capacity.py the groups of `--capacity`, and whether the project uses processes
 cores.py    the number of child processes for `PROCESSES = "auto"`
 defaults.py the table behind `DHARA["DEFAULTS"]`
 options.py  the options of a backend, with their limits and environment variables

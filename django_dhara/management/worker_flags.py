@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
+from typing import Any
+
 from django.core.management.base import CommandParser
 
+from django_dhara.conf import capacity
 from django_dhara.formatters import FORMATTERS
 from django_dhara.management import console, flags
 
@@ -25,11 +29,16 @@ _OPTION_FLAGS = {
     "drain_seconds": ("--drain-timeout", "How long running functions get to finish after a stop signal."),
 }
 OPTIONS = tuple(_OPTION_FLAGS)
+#: The option for each key of `--capacity`. A key is the name of a flag or of its option.
+CAPACITY_KEYS = capacity.SLOT_KEYS | {
+    key: option for option in OPTIONS for key in (_OPTION_FLAGS[option][0].removeprefix("--"), option.replace("_", "-"))
+}
 
 
 def add_flags(parser: CommandParser) -> None:
     flags.use_one_line_errors(parser)
     _add_selection(parser)
+    _add_capacity(parser)
     for option, (flag, help_text) in _OPTION_FLAGS.items():
         flags.add_option(parser, flag, option, help_text)
     flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
@@ -77,6 +86,39 @@ def _add_selection(parser: CommandParser) -> None:
     parser.add_argument(
         "--supervisor", type=int, metavar="PID", help="Set by this command for the workers that it starts."
     )
+
+
+def _add_capacity(parser: CommandParser) -> None:
+    flags.add(
+        parser, "--capacity", capacity.VARIABLE,
+        "Give queues a worker with its own flags, as in video:processes=2 or mail,sms:threads=10. Repeat the flag, or "
+        "separate groups with semicolons. One more worker serves the other queues.",
+        read=_check_capacity, type=_check_capacity, action=_AddGroups, default=(), metavar="QUEUES:KEY=VALUE",
+    )  # fmt: skip
+    parser.add_argument("--group", type=int, metavar="N", help="Set by this command for the workers that it starts.")
+
+
+class _AddGroups(argparse.Action):
+    """Collects repeated flags. Together, they replace the environment variable."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
+        earlier = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, [*(() if earlier is self.default else earlier), *values])
+
+
+def _check_capacity(raw: str) -> tuple[str]:
+    parse_capacity(raw)
+    return (raw,)
+
+
+def parse_capacity(raw: str) -> tuple[capacity.Group, ...]:
+    try:
+        groups = capacity.parse_groups(raw, CAPACITY_KEYS)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    for group in groups:
+        flags.parse_names(",".join(group.queues))
+    return groups
 
 
 def _add_switches(parser: CommandParser) -> None:

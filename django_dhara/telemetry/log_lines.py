@@ -429,12 +429,18 @@ CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)
 METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
 WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")
 WORKER_RESTARTS = _worker_event("worker.restarts", INFO, "%(path)s changed, restarting.")
-SUPERVISOR_STARTED = _worker_event("supervisor.started", INFO, "Starting a worker for each of %(backends)s.")
-SUPERVISED_ENDED = _worker_event("supervisor.replaces", INFO, "Starting a new worker for '%(backend)s'")
+SUPERVISOR_STARTED = _worker_event("supervisor.started", INFO, "Starting a worker for each of %(workers)s.", "backends")
+SUPERVISED_ENDED = _worker_event("supervisor.replaces", INFO, "Starting a new worker for '%(label)s'", "backend")
 SUPERVISED_FAILED = _worker_event(
     "supervisor.restarts",
     ERROR,
-    "The worker of '%(backend)s' has exited with code %(exit_code)d, and restarts in %(seconds)g s",
+    "The worker of '%(label)s' has exited with code %(exit_code)d, and restarts in %(seconds)g s",
+    "backend",
+)
+BURST_CUT_SHORT = _worker_event(
+    "supervisor.burst_cut_short",
+    WARNING,
+    "The burst ends after %(rounds)d rounds, although tasks may be ready for %(workers)s. Run it again for those.",
 )
 WORKER_BROKEN = _worker_event(
     "worker.broken", ERROR, "The worker cannot start. It will try again when a file changes. Press Ctrl-C to stop."

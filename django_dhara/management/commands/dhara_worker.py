@@ -7,9 +7,9 @@ import re
 import signal
 import socket
 import sys
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NoReturn
-from urllib.parse import quote
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
@@ -18,7 +18,7 @@ from django.db import connections
 
 from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.compat import task_backends
-from django_dhara.conf import Options
+from django_dhara.conf import Options, capacity
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.health.memory_limits import MemoryLimit
 from django_dhara.lifecycle import QueueSelection
@@ -26,8 +26,9 @@ from django_dhara.maintenance.pruner import Pruner
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.retention import Eraser
 from django_dhara.maintenance.scheduler import Scheduler
-from django_dhara.management import child_entry, console, flags, reload, worker_flags
+from django_dhara.management import burst_rounds, child_entry, console, flags, reload, worker_flags, worker_plan
 from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker, Supervisor, stop_with
+from django_dhara.management.worker_plan import PlannedWorker
 from django_dhara.run import forks, hangup, interpreters, output, terminal_mode
 from django_dhara.run.child_starter import ChildStarter
 from django_dhara.tasks import registry, shards
@@ -65,7 +66,8 @@ class Command(flags.Command):
         if options.get("supervisor"):
             stop_with(options["supervisor"])
         self._reloads = reload.is_wanted(reload=options.get("reload"), burst=options.get("burst", False))
-        return super().execute(*args, **options)
+        with capacity.running(worker_plan.describe_command_line(options)):
+            return super().execute(*args, **options)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Run the system checks.
@@ -100,40 +102,53 @@ class Command(flags.Command):
         given = options["backend"]
         names = [given] if given in task_backends.settings else [name.strip() for name in given.split(",")]
         aliases = list(dict.fromkeys(alias for name in names for alias in shards.expand(name)))
-        if len(aliases) == 1:
-            self.finish(self._serve({**options, "backend": aliases[0]}))
+        workers = worker_plan.plan(aliases, options)
+        if len(workers) == 1:
+            with burst_rounds.watch_work(burst_rounds.report_work) if options["supervisor"] else nullcontext():
+                self.finish(self._serve(_name_worker(workers[0])))
             return
-        for alias in aliases:  # report a mistake once, instead of from each worker at each of its starts
-            _select_queues(alias, set(flags.get_backend(alias).queues), options)
+        for worker in workers:  # report a mistake once, instead of from each worker at each of its starts
+            _select_queues(worker.backend, set(flags.get_backend(worker.backend).queues), worker.options)
+        has_groups = any(worker.queues for worker in workers)
+        # --max-tasks asks for an end while tasks are ready.
+        has_rounds = options["burst"] and not options["max_tasks"] and has_groups
+        rounds = burst_rounds.Rounds({worker.label: worker.backend for worker in workers}) if has_rounds else None
         if self._owns_command_line:
-            self._supervise(aliases, options)
+            self._supervise(workers, rounds, options)
         if not options["burst"] or options["metrics_port"] or self._called_from_command_line:  # type: ignore[attr-defined]
-            raise CommandError(_SEVERAL_BACKENDS_MESSAGE.format(", ".join(aliases)))
-        self.finish(max(self._serve({**options, "backend": alias}) for alias in aliases))
+            message = _SEVERAL_GROUPS_MESSAGE if has_groups else _SEVERAL_BACKENDS_MESSAGE
+            raise CommandError(message.format(", ".join(worker.label for worker in workers)))
+        self.finish(self._serve_in_turn({worker.label: worker for worker in workers}, rounds))
 
-    def _supervise(self, aliases: list[str], options: dict[str, Any]) -> NoReturn:
-        path, port = options["heartbeat_file"], options["metrics_port"]
-        if port and port + len(aliases) > 65_536:
-            raise CommandError(f"--metrics-port {port}: {len(aliases)} workers need consecutive ports up to 65535.")
-        files = {alias: f"{path}.{quote(alias, safe='')}" for alias in aliases if path}
-        arguments = {
-            alias: [
-                f"--backend={alias}",
-                *([f"--heartbeat-file={files[alias]}"] if path else []),
-                *([f"--metrics-port={port + index}"] if port else []),
-            ]
-            for index, alias in enumerate(aliases)
-        }
-        heartbeat = self._open_heartbeat_file(path)
-        self._report(log_lines.SUPERVISOR_STARTED, backends=", ".join(aliases))
+    def _serve_in_turn(self, workers: dict[str, PlannedWorker], rounds: burst_rounds.Rounds | None) -> int:
+        """Run the bursts of several workers in this process, and return the highest exit code."""
+        labels, code = list(workers), 0
+        while labels:
+            busy: set[str] = set()
+            for label in labels:
+                with burst_rounds.watch_work(partial(busy.add, label)):
+                    code = max(code, self._serve(_name_worker(workers[label])))
+            labels = rounds.choose_next(busy) if rounds and not code else []
+        return code
+
+    def _supervise(
+        self, workers: list[PlannedWorker], rounds: burst_rounds.Rounds | None, options: dict[str, Any]
+    ) -> NoReturn:
+        path, backends = options["heartbeat_file"], {worker.label: worker.backend for worker in workers}
+        files = {worker.label: f"{path}.{worker.file_suffix}" for worker in workers if path}
+        supervisor = Supervisor(
+            _build_arguments(workers, files, options["metrics_port"]),
+            burst=options["burst"],
+            heartbeat=self._open_heartbeat_file(path),
+            worker_heartbeats=files,
+            drain_seconds=max(worker.drain_seconds for worker in workers),
+            backends=backends,
+            rounds=rounds,
+        )
+        aliases = dict.fromkeys(backends.values())
+        self._report(log_lines.SUPERVISOR_STARTED, workers=", ".join(backends), backends=", ".join(aliases))
         self.stdout.flush()
         connections.close_all()  # a system check may have connected
-        drain = options["drain_seconds"]
-        if drain is None:
-            drain = max(flags.get_backend(alias).settings.drain_seconds for alias in aliases)
-        supervisor = Supervisor(
-            arguments, burst=options["burst"], heartbeat=heartbeat, worker_heartbeats=files, drain_seconds=drain
-        )
         code = supervisor.run()
         supervisor.exit_deadline.enforce(partial(forks.exit_process, code))
         _end_process(code)
@@ -259,6 +274,10 @@ _SEVERAL_BACKENDS_MESSAGE = (
     "Serving several backends ({}) needs a process for each, so run manage.py dhara_worker, or pass a single backend. "
     "With burst=True and no metrics port, call_command() serves them one after the other."
 )
+_SEVERAL_GROUPS_MESSAGE = (
+    "--capacity needs a process for each worker ({}), so run manage.py dhara_worker, or pass capacity=''. "
+    "With burst=True and no metrics port, call_command() runs them one after the other."
+)
 
 
 def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbeat]:
@@ -270,6 +289,27 @@ def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbea
     for sender in senders:
         sender.seconds_left = worker.exit_deadline.seconds_left
     return senders
+
+
+def _build_arguments(workers: list[PlannedWorker], files: dict[str, str], port: int | None) -> dict[str, list[str]]:
+    if port and port + len(workers) > 65_536:
+        raise CommandError(f"--metrics-port {port}: {len(workers)} workers need consecutive ports up to 65535.")
+    return {
+        worker.label: [
+            *worker.arguments,
+            *([f"--heartbeat-file={files[worker.label]}"] if files else []),
+            *([f"--metrics-port={port + index}"] if port else []),
+        ]
+        for index, worker in enumerate(workers)
+    }
+
+
+def _name_worker(worker: PlannedWorker) -> dict[str, Any]:
+    """Return the worker's options. With `--capacity`, its name ends with its label, even if `--name` is given."""
+    if worker.options["group"] is None:
+        return worker.options
+    name = worker.options["name"] or f"{socket.gethostname()}:{os.getpid()}"
+    return {**worker.options, "name": f"{name}/{worker.label}"}
 
 
 def _default_name(options: dict[str, Any]) -> str:
