@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django_dhara import signals as dhara_signals
+from django_dhara.conf import capacity
 from django_dhara.contrib.celery import (
     _arguments,
     _links,
@@ -64,7 +65,8 @@ def _on_worker_started(worker: str, processes: int = 0, **kwargs: Any) -> None:
 def _warn_about_time_limits() -> None:
     """Warn that time limits cannot always be enforced in threads, as they are in Celery's process pool."""
     tasks, options = _state.declared.tasks.values(), ("time_limit", "soft_time_limit")
-    if names := sorted({task.name for task in tasks if any(_options.get_option(task, option) for option in options)}):
+    names = sorted({task.name for task in tasks if any(_options.get_option(task, option) for option in options)})
+    if names and not capacity.uses_processes(_lookup.get_backend().settings):
         log_lines.CELERY_LIMITS_ON_THREADS.log(function=names[0], count=len(names))
 
 

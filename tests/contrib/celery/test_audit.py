@@ -22,6 +22,7 @@ from django_dhara.contrib import celery
 from django_dhara.contrib.celery._audit.report import _summary, check_file, check_settings
 from django_dhara.contrib.celery._checks import check_celery, check_source
 from django_dhara.contrib.celery._missing import ATTRIBUTE_HINTS, MODULE_HINTS
+from django_dhara.contrib.celery._relay import _warn_about_time_limits
 from django_dhara.contrib.celery._sending import OPTIONS
 from django_dhara.signals import child_started
 
@@ -744,6 +745,20 @@ def assert_marked_lines_are_reported(audit, source, **options):
 @pytest.mark.parametrize("name", SOURCES)
 def test_a_difference_is_reported_with_its_line(audit, name):
     assert_marked_lines_are_reported(audit, IN_TASK + SOURCES[name])
+
+
+@pytest.mark.parametrize("variable", ["", "DHARA_PROCESSES=2", "DHARA_CAPACITY=video:drain-timeout=9,processes=2"])
+def test_warnings_about_threads_stop_when_the_project_uses_processes(audit, monkeypatch, settings, caplog, variable):
+    if variable:
+        monkeypatch.setenv(*variable.split("=", 1))
+    settings.TASKS = {**settings.TASKS}  # the backend reads its options again
+    source = (
+        '    os.chdir("/")\n    app.control.revoke(other, signal="SIGINT")\n@shared_task(time_limit=1)\ndef slow(): ...'
+    )
+    found = audit(IN_TASK + source).values()
+    _warn_about_time_limits()
+    advice = ["--processes" in text for text in (*(each.hint for each in found), _summary({}).msg, caplog.text)]
+    assert advice == ([False] * 3 if variable else [True] * 4)
 
 
 def test_each_refusal_and_warning_of_the_layer_is_found_early_or_listed_in_the_manual():

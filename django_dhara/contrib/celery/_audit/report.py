@@ -23,6 +23,7 @@ from django.utils.log import AdminEmailHandler
 from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
+from django_dhara.conf import capacity
 from django_dhara.contrib.celery import _loading, _lookup, _options, _state, signals
 from django_dhara.contrib.celery._audit import calls, handlers, hooks, names, overrides, pickled, versions, workers
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
@@ -47,6 +48,9 @@ _SIZE_LIMITS = {
     "MAX_PAYLOAD_BYTES": "arguments are refused",
     "MAX_RESULT_BYTES": "results are lost, and update_state() fails with a larger `meta`",
 }
+_USES_THREADS = (
+    "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe."
+)
 _GENERAL_DIFFERENCES = (
     "A task that is enqueued in a transaction starts after the commit, and is lost in a rollback.",
     "A rollback also undoes revoke() and forget(). For a waiting task, task_revoked is sent in the caller's process.",
@@ -69,7 +73,7 @@ _GENERAL_DIFFERENCES = (
     "Each enqueue is a query. Code that counts, logs or forbids queries sees it, and it needs write access.",
     "Each read of a result is a query too, so a task is more likely to end between two reads in the same view.",
     "Workers keep connections for CONN_MAX_AGE. A setting changed by an SQL function can reach the next task.",
-    "Workers use threads. Start them with --processes, unless your tasks and their libraries are thread-safe.",
+    _USES_THREADS,
     "Every child process, including a replacement, runs your imports and AppConfig.ready() again.",
     "A new child imports the code that is on disk then, so stop workers before you change it in place.",
     "Time limits apply on threads too, whereas Celery's pools `threads` and `solo` ignore them.",
@@ -201,9 +205,20 @@ def check_file(name: str, path: Path) -> Iterator[CheckMessage]:
         for finding in _apply(rule, module, node)
     }
     shown_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
-    for line, finding in sorted(found):
+    for line, finding in sorted(_without_thread_advice(found) if _uses_processes() else found):
         if CHECKED not in lines[line - 1]:
             yield Warning(finding.difference, finding.remedy, f"{shown_path}:{line}", f"dhara.{finding.id}")
+
+
+def _uses_processes() -> bool:
+    return capacity.uses_processes(_lookup.get_backend().settings)
+
+
+def _without_thread_advice(found: set[tuple[int, Finding]]) -> Iterator[tuple[int, Finding]]:
+    """W147 applies only to threads. Other findings that advise processes also name a difference that remains."""
+    for line, finding in found:
+        if finding.id != "W147":
+            yield line, finding._replace(remedy=finding.remedy.removeprefix(calls.USE_PROCESSES).strip())
 
 
 @cache
@@ -234,7 +249,8 @@ def _summary(files: dict[str, Path]) -> CheckMessage:
     """List the differences that depend on the data or on the deployment, so that no line of code shows them."""
     options = _lookup.get_backend().settings
     first = "low" if _options.priority_sign(Task()) < 0 else "high"
-    differences = [text.format(timeout=options.timeout_seconds, first=first) for text in _GENERAL_DIFFERENCES]
+    texts = [text for text in _GENERAL_DIFFERENCES if text != _USES_THREADS or not _uses_processes()]
+    differences = [text.format(timeout=options.timeout_seconds, first=first) for text in texts]
     packages = ", ".join(sorted({name.partition(".")[0] for name in files if "." in name}))
     return Info(
         "\n\t- ".join([f"Read {len(files)} files ({packages}). These differences apply to all tasks:", *differences]),
