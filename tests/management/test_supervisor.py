@@ -38,3 +38,13 @@ def test_a_worker_is_hung_if_it_runs_and_its_heartbeat_file_is_old(tmp_path):
     assert watcher._is_hung(worker)
     worker.process = None
     assert not watcher._is_hung(worker)
+
+
+@pytest.mark.parametrize(("signals", "exit_code", "count"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
+def test_a_burst_has_no_further_round_after_a_signal_or_a_failure(signals, exit_code, count):
+    rounds = SimpleNamespace(choose_next=lambda busy: ["eu"])
+    watcher = supervisor.Supervisor(
+        {"eu": []}, burst=True, heartbeat=HeartbeatFile(), worker_heartbeats={}, rounds=rounds
+    )
+    watcher._signals, watcher._exit_code = signals, exit_code
+    assert len(watcher._plan_round()) == count
