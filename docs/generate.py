@@ -105,6 +105,7 @@ def commands_help() -> str:
 
 COMMANDS = (
     "dhara_worker",
+    "dhara_dev",
     "dhara_reaper",
     "dhara_adopt",
     "dhara_prune",

@@ -103,7 +103,8 @@ def handle_uncaught(error: BaseException) -> None:
     flags.add_switch(parser, "--burst", "DHARA_BURST", "")  # type: ignore[arg-type]
     flags.add_switch(parser, "--reload", "DHARA_RELOAD", "", default=None)  # type: ignore[arg-type]
     options, _ = parser.parse_known_args(sys.argv[2:])
-    if isinstance(error, Exception) and not options.help and is_wanted(reload=options.reload, burst=options.burst):
+    reload = "--noreload" not in sys.argv if sys.argv[1:2] == ["dhara_dev"] else options.reload
+    if isinstance(error, Exception) and not options.help and is_wanted(reload=reload, burst=options.burst):
         console.setup_logging(options.log_format)
         wait_for_fix(error)
 

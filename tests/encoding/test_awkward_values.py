@@ -101,7 +101,7 @@ def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C0
             imported |= {node.module or ""} if isinstance(node, ast.ImportFrom) else set()
             if path.name == "django_q2.py":  # this importer reads pickles after verifying their signature
                 imported -= {"pickle"}
-            if path.name == "supervisor.py":  # it starts workers, and sends them only signals
+            if path.name in ("supervisor.py", "development.py"):  # they start workers, and send them only signals
                 imported -= {"subprocess"}
             if path.name == "execution.py":  # it only recognizes the error of a function's program
                 imported -= {"subprocess"}

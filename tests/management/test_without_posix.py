@@ -70,7 +70,7 @@ def spin():
 def run(code, url, backend):
     words = [sys.executable, "-c", START + code + EACH_COMMAND, url, f"django_dhara.{backend}"]
     refused = subprocess.check_output(words, cwd=PROJECT, text=True, stdin=subprocess.DEVNULL, timeout=300).split()
-    assert refused == ["dhara_doctor", "dhara_reaper", "dhara_top", "dhara_worker"]
+    assert refused == ["dhara_dev", "dhara_doctor", "dhara_reaper", "dhara_top", "dhara_worker"]
 
 
 def test_a_site_runs_on_sqlite_and_no_command_ends_in_a_traceback():

@@ -10,7 +10,8 @@ from tests.support.processes import free_port, url_of
 
 #: A longer line would be hard to read.
 LONGEST_LINE = 1000
-COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
+#: `dhara_dev` only starts other commands, and keeps running while its worker waits for the database.
+COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara" and name != "dhara_dev")
 #: The arguments that make a command query the database and then exit.
 WITH = {
     "dhara_import": ["django-tasks-db"],

@@ -927,7 +927,11 @@ def test_the_receivers_of_a_signal_can_be_listed():
     assert (weak, strong) == (weakref.ref(receiver), receiver)
 
 
-@relies_on("Django", "django.utils.autoreload", "management/reload.py management/supervisor.py")
+@relies_on(
+    "Django",
+    "django.utils.autoreload",
+    "management/reload.py management/supervisor.py management/commands/dhara_dev.py",
+)
 def test_the_reloader_reports_changed_files(tmp_path):
     """A worker in development watches the same files as `runserver`, but stops gracefully. A supervisor repeats
     its own command line.

@@ -158,8 +158,8 @@ ARGUMENTS = {
     "dhara_token": ["list"],
     "dhara_worker": ["--burst", "--no-reload"],
 }
-#: These use no tables, need another queue's tables, apply the migrations, or need a terminal.
-NOT_TRIED = {"dhara_alert", "dhara_import", "dhara_migrate", "dhara_top"}
+#: These use no tables, need another queue's tables, apply the migrations, need a terminal, or only start others.
+NOT_TRIED = {"dhara_alert", "dhara_dev", "dhara_import", "dhara_migrate", "dhara_top"}
 
 
 @pytest.mark.parametrize("release", [versions.FIRST, versions.SECOND], ids=["format 1", "format 2"])
