@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import sys
 import sysconfig
@@ -116,6 +117,8 @@ def wait_for_fix(error: Exception) -> NoReturn:
     traceback_files = set(_traceback_files(error))
     modules = {*traceback_files, *autoreload.iter_all_python_module_files()}
     initial_mtimes = _get_mtimes(modules)
+    if isinstance(error, SystemCheckError):  # the log would show Django's color codes as text
+        error.args = (re.sub(r"\x1b\[[\d;]*m", "", str(error)),)
     console.setup_logging()
     console.report(log_lines.WORKER_BROKEN, sys.stderr, exc_info=(type(error), error, _traceback_to_show(error)))
     changed_file = _find_file_changed_since_restart(traceback_files, initial_mtimes)

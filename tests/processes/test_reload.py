@@ -52,8 +52,9 @@ def test_a_failed_system_check_waits_and_ctrl_c_ends_the_worker(crew, project):
     (project / "garden/models.py").write_text(
         "from django.db import models\nclass Bed(models.Model):\n    size = models.DecimalField(max_digits=-1)\n"
     )
-    worker = crew.run("dhara_worker", **ENV, PYTHONPATH=project)
+    worker = crew.run("dhara_worker", "--force-color", **ENV, PYTHONPATH=project)
     worker.says(WAITS, "garden.Bed.size", seconds=30)
+    assert "[0m" not in worker.log
     assert "Traceback" not in worker.log
     worker.signal(signal.SIGINT)
     assert worker.ends() == 0
