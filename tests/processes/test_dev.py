@@ -12,7 +12,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from django.core.management import CommandError, call_command
 
+from django_dhara.management.development import _Screen
 from tests.support.polling import until
 from tests.support.processes import free_port
 
@@ -40,6 +42,7 @@ from garden import tasks
 urlpatterns = [path("", lambda request: HttpResponse(tasks.debug.func()))]
 """,
     "garden/management/commands/runserver.py": """
+import subprocess, sys
 from django.core.management.commands import runserver
 class Command(runserver.Command):
     def add_arguments(self, parser):
@@ -49,6 +52,8 @@ class Command(runserver.Command):
         print("Serving", self.flower)
     def handle(self, **options):
         self.flower = options["flower"]
+        if "--noreload" in sys.argv:  # like a bundler, which the server leaves behind
+            subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", options["pythonpath"]])
         super().handle(**options)
 """,
 }
@@ -193,3 +198,15 @@ def test_a_backend_without_workers_is_refused_in_one_line(start, tmp_path):
     assert command.ends(60) == 1
     [line] = command.log.splitlines()
     assert line.endswith("InlineBackend, not DharaBackend. To run the site without a worker, use runserver.")
+
+
+def test_call_command_is_refused():
+    with pytest.raises(CommandError, match="needs a process of its own"):
+        call_command("dhara_dev")
+
+
+def test_an_unfinished_line_is_not_continued_by_the_other_process(capsys):
+    screen = _Screen()
+    for label, data in ("web", b"a\nb"), ("web", b"c"), ("worker", b"d\n"), ("web", b"e\n"):
+        screen.write(label, data)
+    assert capsys.readouterr().out == "web    | a\nweb    | bc\nworker | d\nweb    | e\n"
