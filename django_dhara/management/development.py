@@ -48,6 +48,8 @@ class ServerAndWorker:
             self._forward_signals(server, worker)
             running = [process for process in running if self._attend(process)]
         terminal_mode.restore()
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)  # a late signal must not change the exit code
         return self._exit_code
 
     def _count_signal(self) -> None:

@@ -139,7 +139,8 @@ def test_breakpoints_colors_and_ctrl_c_work_at_a_terminal(start, database, termi
     terminal.press(b"\x03")
     terminal.shows("is draining")
     assert database.states(task) == ["RUNNING"]
-    until(lambda: terminal.press(b"\x03") or database.states(task) == ["PENDING"], 30, pause=0.5)
+    until(lambda: terminal.press(b"\x03") or not command.lives, 30)
+    assert database.states(task) == ["PENDING"]
     assert command.ends(30) == 0
     assert "Traceback" not in terminal.text
     assert termios.tcgetattr(terminal.screen) == mode
@@ -188,6 +189,7 @@ def test_without_reloading_broken_code_stops_the_server_too(start, tmp_path):
     (tmp_path / "garden/tasks.py").write_text("def (")
     command = start(free_port(), "--noreload", "--skip-checks")
     assert command.ends(60) == 1
+    assert "worker | SyntaxError" in command.log
     assert "dev    | The worker process exited with code 1, so dhara_dev is stopping." in command.log
 
 
