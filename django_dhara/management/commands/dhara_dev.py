@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -33,7 +34,9 @@ class Command(flags.Command):
         self._is_own_process = argv[1:2] == sys.argv[1:2]
         end = argv.index("--") if "--" in argv else len(argv)
         self._server_args, self._worker_args = argv[2:end], argv[end + 1 :]
-        _, unknown = self.create_parser(argv[0], argv[1]).parse_known_args(self._server_args)
+        unknown: list[str] = []
+        with suppress(CommandError):  # Django parses the options again, and then reports the error
+            _, unknown = self.create_parser(argv[0], argv[1]).parse_known_args(self._server_args)
         super().run_from_argv([*argv[:2], *(arg for arg in self._server_args if arg not in unknown)])
 
     def handle(self, *args: Any, **options: Any) -> None:
