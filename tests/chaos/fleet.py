@@ -6,9 +6,9 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from time import sleep
 
+from tests.support.children import children_of, preloaders_of
 from tests.support.polling import WaitExpired, until
 from tests.support.processes import Process
 
@@ -30,13 +30,8 @@ class Slot:
 
     @property
     def children(self):
-        """Child processes of a worker. Linux lists each one under the thread that started it."""
-        found = []
-        with suppress(OSError):
-            for thread in Path(f"/proc/{self.pid}/task").iterdir():
-                with suppress(OSError):
-                    found += map(int, (thread / "children").read_text().split())
-        return found
+        """The child processes of a worker, including the process from which they are forked."""
+        return sorted(children_of(self) | preloaders_of(self))
 
 
 class Fleet:

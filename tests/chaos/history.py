@@ -35,8 +35,10 @@ class Ledger:
         path = self._folder / f"{self._role}-{os.getpid()}.jsonl"
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         self._pid = os.getpid()  # set last, or another thread could write before the file is open
+        worker = int(os.environ.get("CHAOS_WORKER", self._pid))  # a fork's own parent is the preloaded process
+        parent = os.getppid() if worker == self._pid else worker
         self._append(
-            {"t": monotonic(), "e": "hello", "p": self._pid, "role": self._role, "parent": os.getppid(), "wall": time()}
+            {"t": monotonic(), "e": "hello", "p": self._pid, "role": self._role, "parent": parent, "wall": time()}
         )
 
     def _append(self, event):

@@ -35,7 +35,9 @@ CREATE FUNCTION chaos_log() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS
 BEGIN
     INSERT INTO chaos_log VALUES (
         DEFAULT, clock_timestamp(), NEW.id, OLD.state, NEW.state, OLD.lease, NEW.lease, NEW.worker_id,
-        substring(current_query() FROM '/\\* dhara:(\\w+)'), OLD.run_at, NEW.failures, NEW.lost, NEW.interrupted,
+        CASE WHEN NEW.lost > OLD.lost THEN 'rescue'  -- also for the settle after the death of a shared child
+             ELSE substring(current_query() FROM '/\\* dhara:(\\w+)') END,
+        OLD.run_at, NEW.failures, NEW.lost, NEW.interrupted,
         NEW.snoozed, NEW.cancel_requested_at IS NOT NULL,
         NEW.cancel_requested_at IS NOT NULL AND OLD.cancel_requested_at IS NULL
     );

@@ -39,9 +39,10 @@ def _is_preloader(pid):
 
 def _started_by(parent):
     pids = set()
-    for thread in Path(f"/proc/{parent}/task").glob("*"):
-        with suppress(OSError):  # the thread has just ended
-            pids.update(map(int, (thread / "children").read_text().split()))
+    with suppress(OSError):  # the process has ended
+        for thread in Path(f"/proc/{parent}/task").iterdir():  # Linux lists a child under the thread that started it
+            with suppress(OSError):
+                pids.update(map(int, (thread / "children").read_text().split()))
     return pids
 
 

@@ -45,6 +45,7 @@ def start():
         time.sleep = process_executor.sleep = child_main.sleep = lambda seconds: Event().wait(seconds)
         # The lease backup sleeps too, and cannot be patched. It reads no wall clock, so it runs without the library.
         LeaseBackup._spawn_process = mock.patch.dict(os.environ, LD_PRELOAD="")(LeaseBackup._spawn_process)
+    os.environ.setdefault("CHAOS_WORKER", str(os.getpid()))  # for its children
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
     lifecycle.claim = _claiming(lifecycle.claim)
     safe_claim.claim_one = _claiming_one(safe_claim.claim_one)

@@ -32,7 +32,9 @@ DECLARE
 BEGIN
     IF TG_OP <> 'UPDATE' OR to_jsonb(OLD) - 'lease_until' <> to_jsonb(NEW) - 'lease_until' THEN
         INSERT INTO chaos_version VALUES (
-            DEFAULT, DEFAULT, DEFAULT, DEFAULT, DEFAULT, substring(current_query() FROM '/\\* dhara:(\\w+)'),
+            DEFAULT, DEFAULT, DEFAULT, DEFAULT, DEFAULT,
+            CASE WHEN NEW.lost > OLD.lost THEN 'rescue'  -- also for the settle after the death of a shared child
+                 ELSE substring(current_query() FROM '/\\* dhara:(\\w+)') END,
             TG_OP = 'DELETE', task.*);
     END IF;
     RETURN NULL;
