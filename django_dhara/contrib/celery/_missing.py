@@ -146,7 +146,7 @@ _GROUPED_ATTRIBUTE_HINTS = {
     "celery.signals": {
         "beat_embedded_init": "Use beat_init.",
         "worker_before_create_process": (
-            "Use worker_process_init. Child processes are not forked, so they do not inherit the parent's state."
+            "Use worker_process_init. Child processes do not inherit the state of the running worker."
         ),
         "eventlet_pool_apply eventlet_pool_postshutdown eventlet_pool_preshutdown eventlet_pool_started": (
             "Workers do not use eventlet. Use task_prerun, worker_ready and worker_shutdown."

@@ -49,7 +49,7 @@ _MOVE_IT = "If another project runs it, move that one to this database too."
 def check_worker_setup(module: Module, node: ast.Attribute) -> Iterator[Finding]:
     if node.attr == "connect" and any(module.value(node.value) is signal for signal in _WORKER_SETUP):
         difference = (
-            "Tasks in a child process do not see what this receiver sets up, because children are not forks. Even "
+            "Tasks in a child process do not see what this receiver sets up, because it runs only in the worker. Even "
             "without --processes, the tasks of a dead worker run again in children."
         )
         yield Finding("W143", difference, "If tasks need it, connect it to worker_process_init too.")
@@ -68,7 +68,7 @@ def check_shared_by_fork(module: Module, node: ast.Call) -> Iterator[Finding]:
         return
     is_local = any(isinstance(each, Function | ast.Lambda | ast.withitem) for each in module.ancestors(node))
     if not (is_local or _is_in_script(module, node)):
-        difference = f"Each child process has its own {method_of(node)}(), because children are not forks."
+        difference = f"Each child process has its own {method_of(node)}(), unless children are forks."
         yield Finding("W143", difference, "If tasks share it, use the database or the cache instead.")
 
 
@@ -100,7 +100,7 @@ def check_exit_function(module: Module, node: ast.Call | Function) -> Iterator[F
 
 def check_fork_hook(module: Module, node: ast.Call) -> Iterator[Finding]:
     if _imported_path(module, node.func) in ("os.register_at_fork", "multiprocessing.util.register_after_fork"):
-        difference = "This hook is not called when a worker starts a child process, because children are not forks."
+        difference = "This hook is not called when a worker starts a child process, unless children are forks."
         yield Finding("W143", difference, "If tasks need it, connect it to worker_process_init too.")
 
 
@@ -141,7 +141,7 @@ def check_hash(module: Module, node: ast.Call) -> Iterator[Finding]:
     is_builtin = getattr(node.func, "id", "") == "hash" and module.origin(node.func) is node.func
     is_used = not isinstance(module.parent(node), ast.Expr | ast.Compare | ast.Tuple)
     if is_builtin and is_used and not any(getattr(each, "name", "") == "__hash__" for each in module.ancestors(node)):
-        difference = "hash() of a string differs between child processes, because children are not forks."
+        difference = "hash() of a string differs between child processes, unless children are forks."
         yield Finding("W143", difference, "If tasks have to agree on the value, use hashlib.")
 
 
