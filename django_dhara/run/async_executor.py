@@ -45,11 +45,14 @@ class AsyncExecutor(Executor):
         done: called with each finished run, on the event loop's thread or on the thread that the function borrowed.
         fail: called when the event loop's thread has crashed.
         connections: the number of connections that the functions share, or 0 for no bound.
+        paces: whether runs may have to wait for `Pace`.
     """
 
     location = "event loop"
 
-    def __init__(self, size: int, done: DoneCallback, fail: FailCallback, connections: int = 0) -> None:
+    def __init__(
+        self, size: int, done: DoneCallback, fail: FailCallback, connections: int = 0, *, paces: bool = True
+    ) -> None:
         super().__init__()
         self._size, self._done, self._fail = size, done, fail
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -59,7 +62,7 @@ class AsyncExecutor(Executor):
         self._last_tick = monotonic()
         self._loop_lock = threading.Lock()
         self._closed = False
-        self._pace = pace.Pace()
+        self._pace, self._paces = pace.Pace(), paces
         self._bound = ConnectionBound(connections) if connections else None
         #: The functions whose latest run made no `sync_to_async` call.
         self._functions_without_threads: set[str] = set()
@@ -160,7 +163,7 @@ class AsyncExecutor(Executor):
         the next iteration, a function has made its first `sync_to_async` call, which then counts toward the limit.
         """
         while len(self._tasks) < self._size and (oldest_run := self.oldest()) is not None:
-            is_paced = oldest_run.claim.function not in self._functions_without_threads
+            is_paced = self._paces and oldest_run.claim.function not in self._functions_without_threads
             if is_paced and not self._pace.allows_start(sync_threads.count_busy()):
                 self._start_later(RETRY_SECONDS)
                 return

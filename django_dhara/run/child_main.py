@@ -86,7 +86,7 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
         modules: the modules that the worker's system checks have imported, and that may connect signal receivers.
     """
     load_project(modules)
-    _seed_random_generators()
+    random.seed()  # if a module has set a seed, all children would draw the same numbers
     isolation.watch_connections()
     capture.install()
     signals.send_signal(signals.child_started, None)
@@ -116,13 +116,6 @@ def load_project(modules: Iterable[str]) -> None:
             import_module(name)
         except Exception:  # the code may have changed since the worker imported it, and most tasks do not need it
             print_exc()
-
-
-def _seed_random_generators() -> None:
-    """Otherwise, forks would all draw the same numbers, and so would any children if a module has set a seed."""
-    random.seed()
-    if numpy_random := sys.modules.get("numpy.random"):
-        numpy_random.seed()
 
 
 def exit_with_parent() -> None:

@@ -34,17 +34,14 @@ class ChildStarter:
         self._preloader: Preloader | None = None
         #: The children that are not ready yet.
         self.starting: set[ChildProcess] = set()
-        self._has_forked = self._is_closed = False
+        #: Whether children are known to be forks, which share most of their memory.
+        self.is_forking = False
+        self._is_closed = False
         self._lock = threading.Lock()
 
     @property
     def can_start(self) -> bool:
         return self._scripts.has_any
-
-    @property
-    def is_forking(self) -> bool:
-        """Whether children are known to be forks, which share most of their memory."""
-        return self._may_fork and self._has_forked
 
     @property
     def preloaded(self) -> list[int]:
@@ -63,32 +60,34 @@ class ChildStarter:
                 with suppress(OSError):  # if the shortage lasts, the start of the first child reports it
                     self._preloader = Preloader.split_off()
 
-    def start(self, folder: str | None, deadline: float) -> ChildProcess:
+    def start(self, folder: str | None, seconds: float) -> ChildProcess:
         """Start a child, and wait until it is ready. The caller must remove it from `starting`.
 
         Raises:
-            OSError: the child has failed, or was not ready by the monotonic `deadline`.
+            OSError: the child has failed, or an interpreter has not loaded the project within `seconds`.
         """
-        deadline = min(deadline, monotonic() + START_SECONDS)
-        self.starting.add(child := ChildProcess(folder, partial(self._launch, deadline)))
-        if reason := child.wait_until_ready(deadline):
+        seconds = min(seconds, START_SECONDS)
+        self.starting.add(child := ChildProcess(folder, partial(self._launch, seconds)))
+        if reason := child.wait_until_ready(monotonic() + seconds):
             child.close()
             self.starting.discard(child)
             raise OSError(reason)
-        self._scripts.confirm()
+        self._scripts.confirm(child.pid)
         return child
 
-    def _launch(self, deadline: float, folder: str | None, descriptors: Sequence[int]) -> Process:
+    def _launch(self, seconds: float, folder: str | None, descriptors: Sequence[int]) -> Process:
         if preloader := self._get_preloader(folder):
             try:
-                process = preloader.fork(descriptors, deadline, is_forced=self._is_forced)
+                process = preloader.fork(descriptors, monotonic() + seconds, is_forced=self._is_forced)
             except UnsafeFork as obstacles:
-                self._stop_forking(obstacles)
+                self._scripts.confirm(preloader.pid)
+                self._on_unsafe(obstacles)
             except OSError:
                 if self._may_fork:  # otherwise, another thread has just ended the preloaded process
                     raise
             else:
-                self._has_forked = True
+                self._scripts.confirm(preloader.pid)
+                self.is_forking = True
                 return process
         return self._scripts.spawn(folder, descriptors, "child")
 
@@ -99,18 +98,20 @@ class ChildStarter:
             if self._preloader and not self._preloader.is_alive:
                 self._preloader.end()
                 self._preloader = None
-                if self._has_forked:
+                if self.is_forking:
                     log_lines.PRELOADER_ENDED.log_throttled("")
             if self._may_fork and not self._preloader:
                 self._preloader = Preloader.spawn(lambda control: self._scripts.spawn(folder, [control], "preloader"))
             return self._preloader
 
-    def _stop_forking(self, obstacles: UnsafeFork) -> None:
+    def _on_unsafe(self, obstacles: UnsafeFork) -> None:
+        """Give up on forks, unless they have worked before. Then the obstacle will pass, as a slow request does."""
         with self._lock:
-            was_forking, self._may_fork = self._may_fork, False
-        if was_forking:
-            log_lines.FORK_UNSAFE.log(reason=obstacles)
-        self.unload()
+            could_fork, self._may_fork = self._may_fork, self.is_forking
+        if could_fork:
+            log_lines.FORK_UNSAFE.log_throttled("", reason=obstacles)
+        if not self._may_fork:
+            self.unload()
 
     def unload(self) -> None:
         """End the preloaded process. It starts again when a child is needed."""
@@ -129,32 +130,34 @@ class ChildStarter:
 class _Scripts:
     """Finds out whether new interpreters can load the project with the worker's script, or without it.
 
-    If an interpreter exits by itself before any child has become ready, the next one tries the other way.
+    If an interpreter exits by itself before any has loaded the project, the next one tries the other way.
     """
 
     def __init__(self, script: str, *, is_preferred: bool) -> None:
         ways = [script] * bool(script) + [""] * bool(settings.SETTINGS_MODULE)
         self._ways = self._preferred_ways = ways if is_preferred else ways[::-1]
         self.has_any = bool(ways)
-        #: The interpreters that have tried the first way.
-        self._trials: list[Process] = []
+        #: While both ways are open, the interpreters that are trying one of them, by their ids.
+        self._trials: dict[int, tuple[Process, str]] = {}
         self._lock = threading.Lock()
 
     def spawn(self, folder: str | None, descriptors: Sequence[int], role: interpreters.Role) -> Process:
         with self._lock:
-            if any((code := trial.poll()) is not None and code >= 0 for trial in self._trials):
-                self._ways, self._trials = self._ways[::-1], []
+            codes = {pid: code for pid, (trial, _) in self._trials.items() if (code := trial.poll()) is not None}
+            ended = [(self._trials.pop(pid)[1], code) for pid, code in codes.items()]
+            if any(way == self._ways[0] and code >= 0 for way, code in ended):
+                self._ways = self._ways[::-1]
             process = interpreters.spawn(folder, descriptors, role, self._ways[0])
             if len(self._ways) > 1:
-                self._trials.append(process)
+                self._trials[process.pid] = process, self._ways[0]
             return process
 
-    def confirm(self) -> None:
-        """Keep to the current way, because a child has become ready."""
+    def confirm(self, pid: int) -> None:
+        """Keep to the way in which this process has loaded the project."""
         with self._lock:
-            if not self._trials:
+            if pid not in self._trials:
                 return
-            way, preferred = self._ways[0], self._preferred_ways[0]
-            self._ways, self._trials = [way], []
+            way, preferred = self._trials[pid][1], self._preferred_ways[0]
+            self._ways, self._trials = [way], {}
         if way != preferred:
             (log_lines.CHILDREN_NEED_SCRIPT if way else log_lines.CHILDREN_SKIP_SCRIPT).log(script=way or preferred)

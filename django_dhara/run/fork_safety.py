@@ -95,6 +95,8 @@ def separate(*, keep: Iterable[int]) -> None:
             _reopen_if_read_only(descriptor)
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]  # noqa: SLF001
         finalizer.atexit = False  # the exit of one child must not delete a `TemporaryDirectory` of all
+    if numpy_random := sys.modules.get("numpy.random"):  # Python does this only for its own `random`
+        numpy_random.seed()
     counters.ENQUEUED.take()
 
 

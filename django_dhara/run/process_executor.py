@@ -329,7 +329,7 @@ class ProcessExecutor(PlainExecutor):
             if self._closed:
                 return None
             try:
-                return self.starter.start(self._working_directory, deadline)
+                return self.starter.start(self._working_directory, deadline - monotonic())
             except OSError as error:  # also if memory, file descriptors or processes have run out
                 reason = str(error)
             if monotonic() >= deadline:
@@ -357,10 +357,15 @@ class ProcessExecutor(PlainExecutor):
                 self.extra_slots += 1
             return self.extra_slots >= count
 
+    @property
+    def has_given_up(self) -> bool:
+        """Whether an extra child has recently failed to start."""
+        return monotonic() < self._fallback_until
+
     def may_start_extra_children(self) -> bool:
         if not self.starter.can_start:
             self._give_up_on_extra_children(_NO_SETTINGS)
-        return monotonic() >= self._fallback_until
+        return not self.has_given_up
 
     def lend_extra_child(self, use: Callable[[ChildProcess], None]) -> bool:
         """Start one more extra child, pass it to `use`, and then end it. Return False if it could not be started."""

@@ -67,7 +67,7 @@ class SharedChild(Executor):
     def submit(self, run: Run) -> None:
         with self._lock:
             self._waiting.append(run)
-            if not self._is_serving and self._pool.may_start_extra_children():
+            if not self._is_serving:
                 self._is_serving = True
                 start_thread("dhara-child", self._serve, self._fail)
 
@@ -222,6 +222,8 @@ class _Session:
             self._loop_seen_at = monotonic()
         elif sent := self.sent.get(values[0]):  # a thread of a run that has ended may still log
             self._on_run_message(sent, kind, *values[1:])
+        elif kind == "checkpoint":
+            self._send("answer", values[1], False)
 
     def _on_run_message(self, sent: _Sent, kind: str, *values: Any) -> None:
         run = sent.run

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 from asyncio import CancelledError
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -59,8 +60,11 @@ class SharedRuns:
     def _start(self, claim: tuple[Any, ...], worker: UUID, alias: str, options: Options, lease_ends: float) -> None:
         if self._executor is None:
             set_script_prefix(self._script_prefix)
-            size, bound = max(options.async_concurrency, 1), options.async_connection_bound
-            self._executor = AsyncExecutor(size, self._on_done, lambda reason: forks.exit_process(1), bound)
+            bound = options.async_connection_bound
+            # No run may wait here, because the worker already counts the time toward its timeout.
+            self._executor = AsyncExecutor(
+                sys.maxsize, self._on_done, lambda _: forks.exit_process(1), bound, paces=False
+            )
             self._executor.call_soon(self._tick)
         run = Run(Claim(*claim), worker, type(task_backends[alias]), alias, options, self, lease_ends)
         self.runs[run.key] = run

@@ -186,7 +186,7 @@ class Dispatcher:
 
     def take_back_stale(self, now: float) -> list[Run]:
         """Like `take_back()`, but only from an executor in which a run has waited too long."""
-        runs = []
+        runs = self.suspects.take_back_unshared()
         for executor, prefetch in (self._plain, self._prefetch), (self._loop, self._async_prefetch):
             oldest_run = executor.oldest()
             if oldest_run is not None and now - oldest_run.taken > STALE_SECONDS:

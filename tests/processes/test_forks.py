@@ -155,7 +155,7 @@ def report():
     ids=["thread", "socket"],
 )
 def test_children_are_new_interpreters_if_forks_would_not_be_safe(probe, setup, reason):
-    assert probe("LOADED_IN == os.getpid()", setup) == [True, True]
+    assert probe("LOADED_IN == os.getpid(), FROM_SCRIPT", setup) == [[True, True]] * 2
     assert probe.worker.log.count(reason) == 1
 
 

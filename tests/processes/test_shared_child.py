@@ -6,7 +6,8 @@ import signal
 import pytest
 
 from tests.support.children import cancel, children_of, lives, where
-from tests.support.polling import until
+from tests.support.polling import for_as_long_as, until
+from tests.support.processes import PROJECT
 
 NEW = {"DHARA_TEST_DEFAULTS": "1.1", "DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.shared"]}'}
 
@@ -125,6 +126,17 @@ def test_a_child_whose_function_does_not_stop_at_its_timeout_is_killed(start, da
     until(lambda: database.states(task) == ["DEAD"] and not lives(child))
     assert database.history(task) == ["TIMED_OUT"]
     assert worker.stop() == 0
+
+
+def test_without_a_child_only_a_few_coroutines_run_in_the_worker(start, database, add, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import os, sys\nif 'dhara-child' in sys.orig_argv: os._exit(9)\n")
+    for _ in range(6):
+        add("waits", "exposed")
+    worker = start(DHARA_MAX_SUSPECTS=2, PYTHONPATH=f"{tmp_path}:{PROJECT}")
+    until(lambda: database.effects("exposed") >= 2, 30)
+    for_as_long_as(1, lambda: processes_of(database, "exposed") == [worker.pid] * 2)
+    mark(database, "go")
+    until(lambda: database.states() == {"COMPLETED"})
 
 
 def test_progress_checkpoints_logs_and_errors_reach_the_task(start, database, add):

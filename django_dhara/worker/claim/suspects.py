@@ -54,7 +54,7 @@ class Suspects:
         if not self._suspicion_levels and not self.isolated and not self.shared:
             return Demand(limit, 1, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
         capacity = min(self._limit - len(self._suspicion_levels), self._max_children - len(self.isolated))
-        if capacity <= 0 and self.shared_child and "async" in kinds:
+        if capacity <= 0 and self.shared_child and "async" in kinds and not self._pool.has_given_up:
             return Demand(limit, limit, left_out, kinds | {"shared suspect"}, CLEARED, registry.async_paths)
         if capacity <= 0:
             return Demand(limit, limit, left_out, kinds, CLEARED)
@@ -71,6 +71,8 @@ class Suspects:
         """Execute a coroutine in the shared child, instead of calling `add()`. Return False if it may not share."""
         claim = run.claim
         if self.shared_child is None or not may_share_child(claim.suspicion, claim.lost, claim.metadata):
+            return False
+        if not self._pool.may_start_extra_children():
             return False
         if not self.isolated and not self.shared:
             self._measure_memory()
@@ -106,10 +108,12 @@ class Suspects:
     def take_stranded(self) -> list[Run]:
         """Remove and return the runs that must run without isolation, because their child has failed to start."""
         runs = self._pool.take_back_suspects(min(len(self.isolated), self._limit) - self._pool.extra_slots)
-        runs += self.shared_child.take_stranded() if self.shared_child and self.shared else []
-        for run in runs:
-            self.end(run)
+        self.isolated.difference_update(runs)
         return runs
+
+    def take_back_unshared(self) -> list[Run]:
+        """Remove and return the runs whose shared child has failed to start. Few of them may run in the worker."""
+        return self.shared_child.take_stranded() if self.shared_child and self.shared else []
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs that have not started."""
