@@ -40,7 +40,7 @@ from psycopg import IsolationLevel
 
 from django_dhara import conf, hooks
 from django_dhara.compat import is_callable
-from django_dhara.conf import capacity, defaults, project
+from django_dhara.conf import defaults, project
 from django_dhara.conf.shards import all_shards
 
 if TYPE_CHECKING:
@@ -339,6 +339,8 @@ def _check_time_zone() -> Iterator[CheckMessage]:
 
 
 def _check_connections(database: str, all_options: list[conf.Options]) -> Iterator[CheckMessage]:
+    from django_dhara.conf import capacity  # a site does not need it at its start
+
     concurrency = max(map(capacity.count_threads, all_options))
     reuses = all(options.reuse_connections for options in all_options)
     connection = connections[database]

@@ -78,7 +78,7 @@ class ChildStarter:
     def _launch(self, seconds: float, folder: str | None, descriptors: Sequence[int]) -> Process:
         if preloader := self._get_preloader(folder):
             try:
-                process = preloader.fork(descriptors, monotonic() + seconds, is_forced=self._is_forced)
+                process = preloader.start_child(descriptors, monotonic() + seconds, is_forced=self._is_forced)
             except UnsafeFork as obstacles:
                 self._scripts.confirm(preloader.pid)
                 self._on_unsafe(obstacles)

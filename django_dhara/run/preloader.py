@@ -73,7 +73,7 @@ class Preloader:
                 self._exit_code = self._poll()
             return self._exit_code is None
 
-    def fork(self, descriptors: Sequence[int], deadline: float, *, is_forced: bool) -> ForkedProcess:
+    def start_child(self, descriptors: Sequence[int], deadline: float, *, is_forced: bool) -> ForkedProcess:
         """Have a child forked. The first call waits until the project is loaded.
 
         Raises:

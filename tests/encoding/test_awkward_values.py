@@ -90,11 +90,16 @@ def test_an_unprintable_value_does_not_break_logging(db, request, caplog, mode):
     assert [record.getMessage() for record in caplog.records]
 
 
+#: Only the preloaded process forks, and a process that has no worker yet may split it off.
+FORKS = {("fork_safety.py", "os.fork"), ("preloader.py", "fork_safety.fork"), ("preloader_main.py", "fork_safety.fork")}
+
+
 @pytest.mark.fast
-def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C04, C16, E16, J03
+def test_only_listed_modules_fork_or_use_pickle():  # C04, C16, E16, J03
     banned = {"pickle", "marshal", "shelve", "multiprocessing", "subprocess"}
-    # These modules use a socket pair between a process and a new interpreter that it starts.
+    # These modules use a socket pair between a process and another one that it starts.
     pipe = {"child_main.py", "child_process.py", "lease_backup.py"}
+    pipe |= {"interpreters.py", "preloader.py", "preloader_main.py"}
     for path in Path(django_dhara.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             imported = {alias.name for alias in node.names} if isinstance(node, ast.Import) else set()
@@ -108,5 +113,6 @@ def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C0
             if path.name == "forks.py":  # it only names this process, and cleans up after those of functions
                 imported -= {"multiprocessing", "multiprocessing.process"}
             assert path.name in pipe or not {name.partition(".")[0] for name in imported} & banned, path
-            assert getattr(node, "attr", "") not in ("fork", "forkpty", "posix_spawn"), path
+            if getattr(node, "attr", "") in ("fork", "forkpty", "posix_spawn"):
+                assert (path.name, ast.unparse(node)) in FORKS, path
             assert getattr(node, "id", "") != "ProcessPoolExecutor", path

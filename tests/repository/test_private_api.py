@@ -850,7 +850,9 @@ def test_the_view_of_a_url_pattern_can_be_replaced():
 
 
 @relies_on(
-    "Django", "django.urls.set_script_prefix", "run/*executor*.py run/isolation.py contrib/celery/_audit/calls.py"
+    "Django",
+    "django.urls.set_script_prefix",
+    "run/*executor*.py run/isolation.py run/shared_child_main.py contrib/celery/_audit/calls.py",
 )
 def test_the_script_prefix_can_be_set():
     """The threads of a worker get the prefix that `django.setup()` has set for the main thread."""
