@@ -7,7 +7,9 @@ start their threads again by themselves, so only their connections need care. Li
 from __future__ import annotations
 
 import gc
+import io
 import os
+import random
 import stat
 import sys
 import threading
@@ -15,16 +17,17 @@ import warnings
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from http.client import HTTPConnection
 from pathlib import Path
 from socket import socket
 from types import FrameType, FunctionType, ModuleType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from django.core.cache import caches
 from django.db import connections
 
-from django_dhara.run import isolation, output
+from django_dhara.run import output
 from django_dhara.telemetry import counters
 
 T = TypeVar("T")
@@ -41,6 +44,16 @@ _SENDERS = {
     "opentelemetry._logs": "get_logger_provider",
 }
 _DESCRIPTORS = Path("/proc/self/fd")
+_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
+#: A generator of NumPy that was given no seed has drawn one of 128 bits. A smaller one was chosen on purpose.
+_SMALLEST_DRAWN_SEED = 2**96
+
+
+class _Inventory(NamedTuple):
+    """The objects that loading the project has created, and that need care in a fork."""
+
+    files: list[Any]
+    generators: list[Any]
 
 
 def is_supported() -> bool:
@@ -50,13 +63,13 @@ def is_supported() -> bool:
 
 def close_connections() -> None:
     """Close Django's connections to databases and caches, and its pools. All of them open again when they are used."""
-    isolation.close_all()
+    connections.close_all()
     for connection in connections.all(initialized_only=True):
         if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
             connection.close_pool()
     used_caches = caches.all(initialized_only=True)
-    for cache in used_caches:
-        cache.close()
+    for each in used_caches:
+        each.close()
     if used_caches and (redis := sys.modules.get("redis")):  # the backends for Redis ignore close()
         for pool in _find_referenced(used_caches, redis.ConnectionPool):
             pool.disconnect()
@@ -65,7 +78,7 @@ def close_connections() -> None:
 
 
 def find_obstacles(own_descriptors: Iterable[int] = ()) -> list[str]:
-    """Describe the threads that a fork would lack, and the sockets that it would share."""
+    """Describe the threads that a fork would lack, and the sockets and files that it would share."""
     threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
     sockets = set(_open_descriptors(stat.S_IFSOCK)).difference(own_descriptors)
     if sockets:
@@ -73,12 +86,13 @@ def find_obstacles(own_descriptors: Iterable[int] = ()) -> list[str]:
     return [
         *(f"the thread {each.name!r}" for each in threads if not f"{_module_of(each)}.".startswith(HARMLESS_THREADS)),
         *map(_describe_socket, sorted(sockets)),
+        *(f"the open file {_path_of(file)}" for file in _take_inventory().files if _is_read_and_written(file)),
     ]
 
 
 def fork() -> int:
     """Like `os.fork()`. The fork must call `separate()` next."""
-    output.flush()
+    flush_files()
     gc.freeze()  # a collection in the fork would write to every object, and so copy all their pages
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about the harmless threads
         return os.fork()
@@ -95,9 +109,55 @@ def separate(*, keep: Iterable[int]) -> None:
             _reopen_if_read_only(descriptor)
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]  # noqa: SLF001
         finalizer.atexit = False  # the exit of one child must not delete a `TemporaryDirectory` of all
-    if numpy_random := sys.modules.get("numpy.random"):  # Python does this only for its own `random`
-        numpy_random.seed()
+    _seed_generators()
     counters.ENQUEUED.take()
+
+
+def flush_files(*, including_new: bool = False) -> None:
+    """Write what files have buffered. A fork would write that again, and does not close its files when it exits."""
+    output.flush()
+    for file in [*_take_inventory().files, *(_find_instances(_FILES) if including_new else ())]:
+        with suppress(OSError, ValueError):  # it is closed, or the project gets the error when it writes again
+            file.flush()
+
+
+@cache
+def _take_inventory() -> _Inventory:
+    """Look at all objects, once. Forks inherit the result, because looking would copy the memory that they share."""
+    gc.unfreeze()
+    numpy_kind = getattr(sys.modules.get("numpy.random"), "BitGenerator", random.Random)
+    found = _find_instances((*_FILES, random.Random, numpy_kind))
+    return _Inventory(
+        [each for each in found if isinstance(each, _FILES)], [each for each in found if not isinstance(each, _FILES)]
+    )
+
+
+def _find_instances(kinds: tuple[type, ...]) -> list[Any]:
+    return [each for each in gc.get_objects() if issubclass(type(each), kinds)]
+
+
+def _is_read_and_written(file: Any) -> bool:
+    """Children would read each other's data in such a file, as in a `TemporaryFile`."""
+    is_open = isinstance(file, io.FileIO) and not file.closed
+    return is_open and file.mode == "rb+" and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+
+
+def _path_of(file: io.FileIO) -> Path:
+    return (_DESCRIPTORS / str(file.fileno())).readlink()
+
+
+def _seed_generators() -> None:
+    """Python does this only for the functions of `random`."""
+    for generator in _take_inventory().generators:
+        if isinstance(generator, random.Random):
+            random.Random.seed(generator)
+        elif (
+            type(seed := getattr(getattr(generator, "seed_seq", 0), "entropy", 0)) is int
+            and seed >= _SMALLEST_DRAWN_SEED
+        ):
+            generator.state = type(generator)().state
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
 
 
 def _module_of(thread: threading.Thread) -> str:

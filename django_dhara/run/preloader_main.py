@@ -120,6 +120,7 @@ class ForkServer:
         child_main.main(connection, gate)
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as at the exit of an interpreter
         forks.run_exit_functions()
+        fork_safety.flush_files(including_new=True)
 
 
 def _set_name(name: str) -> None:

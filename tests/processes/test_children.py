@@ -254,7 +254,7 @@ def test_the_worker_exits_with_a_reason_if_children_cannot_start(crew, database,
         "import os, sys\nif 'dhara-child' in sys.orig_argv: os._exit(9)\n" + NO_SPLIT
     )
     path = os.pathsep.join([str(tmp_path), str(Path.cwd())])
-    worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=path)
+    worker = crew.run("dhara_worker", "--processes", "1", prefix=["env"], PYTHONPATH=path)
     worker.says("child processes failed to start: exit code 9")
     assert worker.ends() == 1
 

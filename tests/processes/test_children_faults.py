@@ -121,7 +121,7 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
         f"while 'dhara' in ' '.join(sys.orig_argv) and '-c' in sys.orig_argv and not os.path.exists({str(go)!r}):\n"
         "    time.sleep(0.1)\n" + NO_SPLIT
     )
-    worker = crew.start("--processes", "2", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
+    worker = crew.start("--processes", "2", prefix=["env"], PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
     try:
         worker.says("of 2 child processes ready", seconds=20)  # the line appears once, when the first child is late
         until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 0)
@@ -285,6 +285,6 @@ def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
         "import sys\nif 'dhara-child' in sys.orig_argv:\n"
         "    import django_dhara\n    django_dhara.__version__ = '99'\n" + NO_SPLIT
     )
-    worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
+    worker = crew.run("dhara_worker", "--processes", "1", prefix=["env"], PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
     worker.says("Restart this worker if the code has changed.", seconds=30)
     assert worker.ends() == 1

@@ -66,6 +66,7 @@ import random, tempfile
 from django.db import connection
 from django_dhara.encoding.ids import new_id_as_text
 random.seed(1)
+own_random = random.Random()
 source, folder = open(__file__, "rb", buffering=0), tempfile.TemporaryDirectory()
 source.read(1)
 def session():
@@ -73,17 +74,30 @@ def session():
 first_session, _ = session(), new_id_as_text()
 """
     same = "[LOADED_IN, source.read(9).decode(), os.path.isdir(folder.name), session() == first_session]"
-    different = "[os.getpid(), random.random(), new_id_as_text()[-12:], session()]"
+    different = "[os.getpid(), random.random(), own_random.random(), new_id_as_text()[-12:], session()]"
     first, second = probe(f"{same}, {different}", setup, flags=flags)
     assert first[0] == second[0] == [first[0][0], "import os", True, False]
     assert (first[0][0] == probe.worker.pid) == bool(flags)
     assert not set(first[1]) & set(second[1])
 
 
-def test_forks_do_not_share_the_generator_of_numpy(probe):
+def test_forks_share_only_the_generators_of_numpy_that_the_project_has_seeded(probe):
     pytest.importorskip("numpy")
-    first, second = probe("LOADED_IN, numpy.random.random()", "import numpy.random\nnumpy.random.random()")
-    assert (first[0], first[1] == second[1]) == (second[0], False)
+    setup = "from numpy import random\ngenerators = random, random.default_rng(), random.default_rng(42)"
+    first, second = probe("LOADED_IN, *(each.random() for each in generators)", setup)
+    assert [one == other for one, other in zip(first, second, strict=True)] == [True, False, False, True]
+
+
+def test_forks_write_what_their_files_have_buffered_exactly_once(probe, tmp_path):
+    setup = """
+files = [open("early", "a")]
+files[0].write("loaded ")
+def write():
+    files.append(open("late", "a"))
+    return [file.write("ran ") for file in files]
+"""
+    probe("write()", setup)
+    assert [(tmp_path / name).read_text() for name in ("early", "late")] == ["loaded ran ran ", "ran ran "]
 
 
 def test_the_pool_and_the_cache_that_the_project_has_used_do_not_prevent_forks(probe, redis_url):
@@ -151,8 +165,9 @@ def report():
     [
         ("from threading import *\nThread(target=Event().wait, name='poller', daemon=True).start()", "thread 'poller'"),
         ("import socket\nends = socket.socketpair()", "a connection to a local socket"),
+        ("import tempfile\nscratch = tempfile.TemporaryFile()", "the open file /"),
     ],
-    ids=["thread", "socket"],
+    ids=["thread", "socket", "file"],
 )
 def test_children_are_new_interpreters_if_forks_would_not_be_safe(probe, setup, reason):
     assert probe("LOADED_IN == os.getpid(), FROM_SCRIPT", setup) == [[True, True]] * 2

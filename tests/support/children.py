@@ -8,6 +8,7 @@ from django_dhara.run.preloader_main import NAME
 from tests.support.polling import until
 
 #: For `sitecustomize.py`: gives only the worker a socket, so that its preloaded process has to be a new interpreter.
+#: The worker must not come from a launcher, so start it with the prefix `env`.
 NO_SPLIT = "import socket, sys\nends = 'dhara-child' in sys.orig_argv or socket.socketpair()\n"
 
 
