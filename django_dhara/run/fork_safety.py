@@ -155,7 +155,7 @@ def _seed_generators() -> None:
             type(seed := getattr(getattr(generator, "seed_seq", 0), "entropy", 0)) is int
             and seed >= _SMALLEST_DRAWN_SEED
         ):
-            generator.state = type(generator)().state
+            type(generator).__init__(generator)  # a new state would leave the seed from which `spawn()` draws
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
 

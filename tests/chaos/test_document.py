@@ -1,11 +1,20 @@
 """README.md has the figures of the recorded runs."""
 
+import os
+import subprocess
+import sys
+
 from tests.chaos import document
 
 
 def test_the_page_has_the_figures_of_the_records():
     text = document.PAGE.read_text(encoding="utf-8")
     assert document.page(text) == text
+
+
+def test_the_command_for_long_runs_starts_without_settings():
+    environ = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+    assert "--profile" in subprocess.check_output([sys.executable, "-m", "tests.chaos", "-h"], env=environ, text=True)
 
 
 def test_no_recorded_run_has_a_planted_bug():

@@ -164,6 +164,21 @@ def test_both_wait_for_a_fix_and_reload_and_end_with_a_killed_command(start, tmp
     until(lambda: not processes(tmp_path))
 
 
+@pytest.mark.slow
+def test_broken_models_do_not_end_the_command(start, tmp_path):
+    models = tmp_path / "garden/models.py"
+    models.write_text("def (")
+    command = start(free_port())
+    command.says("SyntaxError", seconds=60)
+
+    def serves_again():
+        models.write_text("")
+        return "changed, restarting" in command.log
+
+    until(serves_again, 60, pause=0.5)
+    command.says("worker | ", " serves ", seconds=60)
+
+
 @pytest.mark.parametrize("number", [signal.SIGHUP, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 def test_a_signal_drains_the_worker(start, database, tmp_path, number):
     task = database.add("nap", "once", 1.0)

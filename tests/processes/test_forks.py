@@ -84,8 +84,8 @@ first_session, _ = session(), new_id_as_text()
 def test_forks_share_only_the_generators_of_numpy_that_the_project_has_seeded(probe):
     pytest.importorskip("numpy")
     setup = "from numpy import random\ngenerators = random, random.default_rng(), random.default_rng(42)"
-    first, second = probe("LOADED_IN, *(each.random() for each in generators)", setup)
-    assert [one == other for one, other in zip(first, second, strict=True)] == [True, False, False, True]
+    first, second = probe("LOADED_IN, *(each.random() for each in (*generators, *generators[1].spawn(1)))", setup)
+    assert [one == other for one, other in zip(first, second, strict=True)] == [True, False, False, True, False]
 
 
 def test_forks_write_what_their_files_have_buffered_exactly_once(probe, tmp_path):

@@ -4,7 +4,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from django_dhara.run.preloader_main import NAME
 from tests.support.polling import until
 
 #: For `sitecustomize.py`: gives only the worker a socket, so that its preloaded process has to be a new interpreter.
@@ -34,7 +33,7 @@ def own_worker():
 
 def _is_preloader(pid):
     with suppress(OSError):  # it has just ended
-        return Path(f"/proc/{pid}/comm").read_text().strip() == NAME
+        return Path(f"/proc/{pid}/comm").read_text().strip() == "dhara-preloader"
     return False
 
 

@@ -3,8 +3,6 @@
 from itertools import count
 from unittest.mock import patch
 
-from django_dhara.database import environment
-from django_dhara.worker.claims import ClaimCoordinator
 from tests.chaos.mixed.catalog import IS_IN_A_RUN, occurrence, rule
 from tests.chaos.mixed.records import event
 
@@ -14,6 +12,9 @@ REFUSED_CLAIM = 20
 
 
 def _install():
+    from django_dhara.database import environment
+    from django_dhara.worker.claims import ClaimCoordinator
+
     start_runs, numbers = ClaimCoordinator._start_runs, count(1)
 
     def start_or_refuse(self, claims, sent_at):
