@@ -74,7 +74,8 @@ class SharedRuns:
         """Show the worker that no function is blocking the event loop."""
         asyncio.get_running_loop().call_later(BLOCKED_SECONDS / 5, self._tick)
         output.check()
-        self._send("tick")
+        if self.runs:  # an idle child may be exiting, and a send to the closed connection would kill it
+            self._send("tick")
 
     def _apply_state(self, executor: AsyncExecutor, run: Run, reasons: frozenset[Stop], at_risk: bool) -> None:
         was_stopping = run.canceled or run.abandoned

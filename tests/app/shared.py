@@ -8,6 +8,7 @@ import re
 import time
 
 from django_dhara import task
+from django_dhara.signals import child_stopping
 from tests.app.models import Effect
 
 
@@ -44,11 +45,17 @@ async def blocks(how):
     time.sleep(600) if how == "loop" else re.match(r"(a+)+$", "a" * 60 + "b")  # noqa: ASYNC251
 
 
+def stop_slowly(**kwargs):
+    time.sleep(0.5)
+    print("the child has stopped", flush=True)
+
+
 @task(takes_context=True)
 async def reports(context):
     logging.getLogger(__name__).warning("a line")
     context.progress(0.5)
     await context.asave_checkpoint({"at": 1})
+    child_stopping.connect(stop_slowly)
     await mark("reported")
     await wait_for("go")
     raise ValueError("the reason")

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from tests.support.children import cancel, children_of, lives, where
+from tests.support.commands import ask
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import PROJECT
 
@@ -105,6 +106,7 @@ def test_a_coroutine_is_stopped_without_its_neighbor(start, crew, database, add,
     assert database.history(neighbor) == []
     if reason == "timeout":
         assert "await wait_for(until)" in database.value("SELECT traceback FROM dhara_attempt")
+    assert worker.stop() == 0
 
 
 @pytest.mark.parametrize("how", ["loop", pytest.param("interpreter", marks=pytest.mark.slow)])
@@ -139,16 +141,19 @@ def test_without_a_child_only_a_few_coroutines_run_in_the_worker(start, database
     until(lambda: database.states() == {"COMPLETED"})
 
 
-def test_progress_checkpoints_logs_and_errors_reach_the_task(start, database, add):
+def test_progress_checkpoints_logs_and_errors_reach_the_task_and_the_child_exits_in_order(start, database, add):
     task = add("reports", max_attempts=2, failures=1)
     worker = start()
     assert where(database, "reported") in children_of(worker)
     until(lambda: database.task(task)["progress"])
     assert database.task(task)["checkpoint"] == {"at": 1}
+    assert 'await wait_for("go")' in ask(database, task)["stack"]
     mark(database, "go")
     until(lambda: database.states(task) == ["DEAD"])
     assert database.task(task)["error_class"] == "builtins.ValueError"
     until(lambda: "a line" in str(database.rows("SELECT * FROM dhara_log")))
+    assert worker.stop() == 0
+    assert "the child has stopped" in worker.log
 
 
 def test_a_stopping_worker_interrupts_the_shared_runs_and_lets_them_clean_up(start, database, add):
@@ -159,3 +164,12 @@ def test_a_stopping_worker_interrupts_the_shared_runs_and_lets_them_clean_up(sta
     row = database.task(task)
     assert (row["state"], row["lost"], row["interrupted"]) == ("PENDING", 1, 1)
     assert (database.effects("interrupted cleaned up"), lives(child)) == (1, False)
+
+
+def test_a_stopping_worker_kills_a_shared_child_that_does_not_stop(start, database):
+    task = database.add("astubborn", "stuck", 600, lost=1)
+    worker = start("--drain-timeout", "0")
+    child = where(database, "stuck")
+    assert worker.stop() == 0
+    row = database.task(task)
+    assert (row["state"], row["lost"], row["interrupted"], lives(child)) == ("PENDING", 1, 1, False)
