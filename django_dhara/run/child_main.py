@@ -103,7 +103,7 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
 
 
 def load_project(modules: Iterable[str]) -> None:
-    """Do the part of a child's start that the preloaded process can do in advance. Repeating it costs nothing."""
+    """Do the part of a child's start that the preloaded process can do in advance. It is safe to repeat."""
     # Ignore signals sent to the whole process group, because the parent decides when the child stops.
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, lambda *_: None)

@@ -1,9 +1,9 @@
 """The pool of child processes, in which functions can be killed and cannot block the worker's interpreter.
 
 A child is never a fork of the running worker, whose connections, locks and threads would be in an arbitrary state; see
-`child_starter.py`. For each child, a thread in the worker sends it runs and waits for their
-outcomes. Functions that are known to be short are sent in batches (see `child_gate.py`). The control loop works the
-same way as with threads, and never waits for a child.
+`child_starter.py`. For each child, a thread in the worker sends it runs and waits for their outcomes. Functions that
+are known to be short are sent in batches (see `child_gate.py`). The control loop works the same way as with threads,
+and never waits for a child.
 
 A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
 is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running uses up an attempt.

@@ -40,12 +40,14 @@ async def crashes(neighbors):
 
 @task
 async def blocks(how):
+    """Block the event loop, or with it the whole interpreter, until the process is killed."""
     await wait_for("neighbor")
     await mark("blocks")
     time.sleep(600) if how == "loop" else re.match(r"(a+)+$", "a" * 60 + "b")  # noqa: ASYNC251
 
 
 def stop_slowly(**kwargs):
+    """Outlast the interval at which the child reports that its event loop is running."""
     time.sleep(0.5)
     print("the child has stopped", flush=True)
 

@@ -79,7 +79,7 @@ def check_startup_effect(module: Module, node: ast.Call) -> Iterator[Finding]:
     is_sent = method_of(node) in (*SENDERS, "delay_on_commit", "apply_async_on_commit")
     is_enqueue = is_sent and is_a(module.owner(node), Task | canvas.Signature | Celery)
     if is_enqueue or (function and _STARTUP_EFFECT_RE.search(ast.unparse(node.func))):
-        difference = "Each child process runs this line when it starts, even while other children are running tasks."
+        difference = "A child that is not a fork runs this line when it starts, even while others are running tasks."
         yield Finding("W143", difference, "If it must run once for each worker, move it to a receiver of worker_ready.")
 
 
