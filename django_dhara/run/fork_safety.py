@@ -173,8 +173,11 @@ def _open_descriptors(kind: int) -> Iterator[int]:
 
 
 def _describe_socket(descriptor: int) -> str:
-    with suppress(OSError), socket(fileno=os.dup(descriptor)) as copy:
-        peer = copy.getpeername()
+    with suppress(OSError):  # it is not connected, or has just been closed
+        is_blocking = os.get_blocking(descriptor)
+        with socket(fileno=os.dup(descriptor)) as copy:
+            os.set_blocking(descriptor, is_blocking)  # under a default timeout, the copy has changed that for both
+            peer = copy.getpeername()
         return f"a connection to {f'{peer[0]} port {peer[1]}' if isinstance(peer, tuple) else peer or 'a local socket'}"
     return "an open socket"
 

@@ -3,12 +3,14 @@
 import json
 import os
 import signal
+import socket
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 
 import pytest
 
+from django_dhara.run import fork_safety
 from tests.support.children import children_of, lives, preloaders_of, where
 from tests.support.moving import redis_url  # noqa: F401
 from tests.support.polling import until
@@ -172,6 +174,18 @@ def report():
 def test_children_are_new_interpreters_if_forks_would_not_be_safe(probe, setup, reason):
     assert probe("LOADED_IN == os.getpid(), FROM_SCRIPT", setup) == [[True, True]] * 2
     assert probe.worker.log.count(reason) == 1
+
+
+def test_describing_a_socket_leaves_it_blocking():
+    ours, theirs = socket.socketpair()
+    socket.setdefaulttimeout(5)
+    try:
+        assert fork_safety._describe_socket(ours.fileno()) == "a connection to a local socket"
+        assert os.get_blocking(ours.fileno())
+    finally:
+        socket.setdefaulttimeout(None)
+        ours.close()
+        theirs.close()
 
 
 def test_forks_can_be_forced(probe):
