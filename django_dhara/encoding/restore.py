@@ -26,12 +26,22 @@ from django_dhara.compat import signature
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.ordered import SortedSet, restore_set
 from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, classes_of_kind, field_adapter
-from django_dhara.errors import InstanceMissing, PayloadError, SoftTimeout, TaskTimeout
+from django_dhara.errors import (
+    InstanceMissing,
+    LeaseLost,
+    NoFreeConnection,
+    PayloadError,
+    SoftTimeout,
+    TaskCanceled,
+    TaskTimeout,
+)
 
 #: The maximum number of model instances to load in one query.
 BATCH = 1000
 #: The model, the database and the primary key of a row.
 RowKey = tuple[type[Model], str, Any]
+#: The errors with which a query fails, or is refused because its run must stop. They say nothing about the value.
+_QUERY_ERRORS = (DatabaseError, InterfaceError, NoFreeConnection, LeaseLost, SoftTimeout, TaskCanceled, TaskTimeout)
 
 
 def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool, rows: list[RowKey] | None = None) -> Any:
@@ -48,7 +58,7 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool, rows:
     """
     try:
         return _Restorer(load, rows).restore(plain, note, annotation)
-    except (InstanceMissing, DatabaseError, InterfaceError, SoftTimeout, TaskTimeout):
+    except (InstanceMissing, *_QUERY_ERRORS):
         raise
     except Exception as error:  # constructors run user code, and the row may have been written by another program
         if load and isinstance(error, SynchronousOnlyOperation):

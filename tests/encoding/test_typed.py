@@ -26,7 +26,15 @@ from hypothesis import strategies as st
 
 from django_dhara.encoding import calls, payload
 from django_dhara.encoding.annotations import annotations_of
-from django_dhara.errors import InstanceMissing, PayloadError, PayloadTooLarge, PayloadTypeError
+from django_dhara.errors import (
+    InstanceMissing,
+    NoFreeConnection,
+    PayloadError,
+    PayloadTooLarge,
+    PayloadTypeError,
+    SoftTimeout,
+)
+from django_dhara.run.cutoff import _STOP_ERRORS
 from tests.app.models import Note, Parcel, Seat
 from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
 
@@ -612,10 +620,11 @@ class TestLoading:
         with pytest.raises(PayloadError, match=r"instance of app\.memo"):
             receive(text, Note)
 
-    def test_a_database_error_is_not_reported_as_a_value_that_does_not_fit(self):
+    @pytest.mark.parametrize("error", [OperationalError, NoFreeConnection, SoftTimeout, *_STOP_ERRORS])
+    def test_a_failed_query_is_not_reported_as_a_value_that_does_not_fit(self, error):
         def fail(*args):
-            raise OperationalError
+            raise error
 
         text = encode(Parcel.objects.create()).text
-        with connection.execute_wrapper(fail), pytest.raises(OperationalError):
+        with connection.execute_wrapper(fail), pytest.raises(error):
             receive(text)
