@@ -397,9 +397,9 @@ def ignored(is_told):
     return check
 
 
-def manual_says(page, words):
-    text = (Path(__file__).parents[2] / "docs" / page).read_text
-    return ignored(lambda: words in " ".join(text(encoding="utf-8").split()))
+def has_no_effect(make, option):
+    """For the exceptions that only the manual mentions."""
+    assert not option.holds(make())
 
 
 def takes_effect(make, option):
@@ -407,13 +407,16 @@ def takes_effect(make, option):
 
 
 warned = ignored(lambda: "dhara.W018" in [message.id for message in declarations._check_follower_options()])
-no_caller = manual_says("howto/hooks.md", "Tasks from schedules, imported tasks and followers have no caller")
 ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time", "after", "when")
 
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
-WITHOUT_HOOKS = {name: no_caller for name in OPTIONS if name.startswith("HOOKS")}
+WITHOUT_HOOKS = {name: has_no_effect for name in OPTIONS if name.startswith("HOOKS")}
 OF_SCHEDULES |= WITHOUT_HOOKS
-OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {"@task unique": warned, "HOOKS metadata": no_caller}
+OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {
+    "@task unique": warned,
+    "HOOKS metadata": has_no_effect,
+}
+NOT_COPIED = ("idempotency_key", "unique", "run_after", "run_after, a time", "expires", "expires, a time")
 NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "keep", "erase", "unique", "metadata", "run_after")
 
 EXCEPTIONS = {
@@ -424,21 +427,10 @@ EXCEPTIONS = {
     "follower": OF_FOLLOWERS,
     "follower in memory": OF_FOLLOWERS,
     "copy": {
-        **dict.fromkeys(("@task unique", "using unique"), manual_says("topics/tasks.md", "or copied, may wait beside")),
-        **dict.fromkeys(
-            ("using expires", "using expires, a time"), manual_says("topics/tasks.md", "copies do not expire")
-        ),
-        **dict.fromkeys(
-            ("using run_after", "using run_after, a time", "using idempotency_key"),
-            manual_says("topics/retries.md", "A copy is due immediately, and has its own idempotency key"),
-        ),
+        "@task unique": has_no_effect,
+        **{f"using {name}": has_no_effect for name in NOT_COPIED},
     },
-    "edit": {
-        f"using {name}": manual_says(
-            "topics/admin.md", "not the original's start time, expiry, keys and place in a flow"
-        )
-        for name in (*ONE_CALL, "run_after", "expires")
-    },
+    "edit": {f"using {name}": has_no_effect for name in (*ONE_CALL, "run_after", "expires")},
     "import": {
         **dict.fromkeys(("@task unique", "using unique"), ignored(lambda: "not merged" in " ".join(RUN["report"]))),
         **WITHOUT_HOOKS,

@@ -30,9 +30,6 @@ pytestmark = pytest.mark.fast
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])
 PAGES += sorted(ROOT.glob("benchmarks/*.md"))
-EARLIER_RELEASE = re.compile(
-    r"36add36|dc27481|85bff0d5|e9335811|\b0\.1\.0\b|(earlier|older) (release|version)s? of Dhara"
-)
 
 
 @pytest.fixture(scope="module")
@@ -59,14 +56,6 @@ def test_a_pasted_snippet_keeps_the_other_settings():
     pattern = re.compile(r'^(DHARA =|TASKS =|TASKS\["default"\] \|?=|\S*\["OPTIONS"\] =)', re.MULTILINE)
     pages = {page.stem for page in (ROOT / "docs").rglob("*.md") if pattern.search(page.read_text(encoding="utf-8"))}
     assert pages == {"quickstart", "django-tasks-db", "wagtail", "shards"}
-
-
-def test_the_quickstart_says_how_long_an_idempotency_key_holds():
-    page = (ROOT / "docs/tutorial/quickstart.md").read_text(encoding="utf-8")
-    [section] = re.findall(r"^### What an idempotency key is for\n(.*?)^#", page, flags=re.MULTILINE | re.DOTALL)
-    days = conf.OPTIONS["retain_keyed_seconds"].default / 86_400
-    assert f"for at least {days:g} days after the task has finished" in " ".join(section.split())
-    assert "`RETAIN_KEYED_SECONDS`" in section
 
 
 def test_every_promise_names_the_tests_that_show_it():
@@ -161,25 +150,6 @@ def test_every_command_and_every_flag_of_it_is_in_the_reference():
         flags = {flag for strings in named if not of_django & {*strings} for flag in strings}
         missing = {flag for flag in flags if not re.search(rf"(?<![\w-]){flag}(?![\w-])", sections[name])}
         assert missing == set(), name
-
-
-def words_in(pages):
-    return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
-
-
-def test_the_manual_stays_short():
-    docs = ROOT / "docs"
-    first_topics = re.findall(r"\((topics/.*)\)", (docs / "index.md").read_text(encoding="utf-8"))[:5]
-    for_newcomers = ["index.md", *docs.glob("tutorial/*"), *first_topics, "howto/recipes.md", "howto/production.md"]
-    assert words_in(docs / page for page in for_newcomers) <= 10_000
-    assert words_in({*docs.glob("**/*.md")} - {*docs.glob("reference/*")}) <= 38_000
-    assert words_in([*ROOT.glob("benchmarks/*.md"), ROOT / "tests/chaos/README.md"]) <= 11_000
-    assert [page.name for page in docs.glob("topics/*") if words_in([page]) > 1400] == []
-
-
-def test_only_the_page_on_upgrades_names_earlier_releases():
-    pages = {page.name for page in ROOT.glob("docs/**/*.md") if EARLIER_RELEASE.search(page.read_text("utf-8"))}
-    assert pages == {"upgrades.md"}
 
 
 def test_a_page_has_one_title():

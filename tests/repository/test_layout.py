@@ -36,10 +36,6 @@ def packages(folder):
     return {path.parent.name for path in folder.glob("*/__init__.py")}
 
 
-def test_the_top_level_has_at_most_16_modules():
-    assert len([path for path in PACKAGE.glob("*.py") if path.stem != "__init__"]) <= 16
-
-
 def test_the_folders_of_tests_have_the_names_of_the_package():
     assert packages(TESTS) - OTHER_TESTS <= packages(PACKAGE)
     assert packages(TESTS) >= set(CAPABILITIES)

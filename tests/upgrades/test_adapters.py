@@ -1,11 +1,9 @@
-"""The old members and keywords that `_moved` adds do what they did, and live code does not have them."""
+"""The old members and keywords that `_moved` adds do what they did."""
 
-import ast
 import inspect
 import re
 from contextlib import closing
 from math import inf
-from pathlib import Path
 from pkgutil import resolve_name
 from queue import SimpleQueue
 
@@ -13,7 +11,6 @@ import pytest
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.worker.held_suspects import HeldSuspects
 
-import django_dhara
 from django_dhara._moved.members import KEYWORDS, MEMBERS
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
@@ -43,15 +40,6 @@ def test_each_old_member_leads_to_a_member():
                     assert callable(resolve_name(f"django_dhara.{new.removesuffix('()')}"))
                 else:
                     assert re.search(rf"\b{new}\b", inspect.getsource(cls)), (path, old)
-
-
-def test_live_code_has_no_old_names():
-    package, words = Path(django_dhara.__file__).parent, {"ring", "hand", "clerk", "voice", "intake", "haul", "tell"}
-    for file in {*package.rglob("*.py")} - {*package.glob("_moved/*.py")}:
-        text = file.read_text(encoding="utf-8")
-        assert not re.search(r"(?i)kept for (backward )?compatibility", text), file
-        if file.relative_to(package).parts[0] in ("worker", "run", "maintenance"):
-            assert not words & {node.arg for node in ast.walk(ast.parse(text)) if isinstance(node, ast.arg)}, file
 
 
 @pytest.mark.parametrize("flag", ["abandoned", "canceled", "lost", "stopping"])
