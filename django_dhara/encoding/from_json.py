@@ -47,28 +47,30 @@ def from_json(
             `kwargs.lines[2].price`. If several arguments do not match, the error is an `InvalidArguments`.
     """
     encoded_call, annotations = payload.encode(args, kwargs, max_bytes=max_bytes), annotations_of(task)
-
-    def convert(argument: int | str, value: Any) -> Any:
-        if value is None and argument in annotations.optional:
-            return None
-        root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
-        stored_value, note = _find_previous(argument, annotations, previous)
-        if note:
-            return convert_edited(value, stored_value, note, annotations[argument], root)
-        if stored_value is not MISSING and _are_identical(value, stored_value):
-            return value
-        return convert_value(value, annotations[argument], root)
-
     values: dict[Any, Any] = dict([*enumerate(encoded_call.args), *encoded_call.kwargs.items()])
     errors = []
     for argument, value in values.items():
         try:
-            values[argument] = convert(argument, value)
+            values[argument] = _convert_argument(argument, value, annotations, previous)
         except PayloadError as error:
             errors.append(error)
     if errors:
         raise errors[0] if len(errors) == 1 else InvalidArguments(errors)
     return [values.pop(position) for position in range(len(encoded_call.args))], values
+
+
+def _convert_argument(
+    argument: int | str, value: Any, annotations: FunctionAnnotations, previous: payload.Encoded | None
+) -> Any:
+    if value is None and argument in annotations.optional:
+        return None
+    root = f"args[{argument}]" if isinstance(argument, int) else f"kwargs{key_path(argument)}"
+    stored_value, note = _find_previous(argument, annotations, previous)
+    if note:
+        return convert_edited(value, stored_value, note, annotations[argument], root)
+    if stored_value is not MISSING and _are_identical(value, stored_value):
+        return value
+    return convert_value(value, annotations[argument], root)
 
 
 def _find_previous(
