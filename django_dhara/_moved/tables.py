@@ -233,6 +233,7 @@ REPLACED = {
 ARRIVED = {
     "_moved.diagnoses": {"doctor.waits": "sample_functions", "stats.schedules": "has_tables"},
     "admin.lists": {"admin.sidebar": "Choice Group"},
+    "admin_urls": {"admin.databases": "query_params", "admin.links": "admin_url with_query"},
     "api.event_schemas": {"api.planned": "Event EventListQuery Events NewEvent Published SubscriberTask Topic Topics"},
     "checkpoints": {"lifecycle.checkpoint": "can_write_checkpoint write_checkpoint"},
     "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},

@@ -26,7 +26,7 @@ calls.py         shows a task as a call, such as `ship(order_id=26)`
 objects.py       shows the model instances among the arguments by name
 object_links.py  `tasks_link`, which leads from an object in a project's own admin to its tasks
 audit.py         reads and writes entries in Django's admin log
-links.py         URLs of pages
+links.py         links between pages
 databases.py     the database that a page shows
 text.py          formatting of times, states, JSON and names
 """

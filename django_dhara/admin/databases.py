@@ -10,6 +10,7 @@ from datetime import datetime
 from django.db import connections
 from django.http import HttpRequest
 
+from django_dhara.admin_urls import PARAMETER, query_params
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.tasks.backends import database_aliases
@@ -25,9 +26,6 @@ __all__ = [
     "unsupported",
 ]
 
-#: The name of the query parameter that selects the database.
-PARAMETER = "database"
-
 
 def selected_alias(request: HttpRequest) -> str:
     """Return the database alias given in the query string, or the first task database by default."""
@@ -42,11 +40,6 @@ def unsupported(request: HttpRequest) -> dict[str, str] | None:
     return (
         None if connection.vendor == "postgresql" else {"alias": connection.alias, "product": connection.display_name}
     )
-
-
-def query_params(alias: str) -> dict[str, str]:
-    """Return the query parameter that selects a database, or an empty dict if there is only one database."""
-    return {PARAMETER: alias} if len(database_aliases()) > 1 else {}
 
 
 def now(alias: str) -> datetime:

@@ -19,6 +19,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_dhara.admin_urls import AdminUrls
 from django_dhara.alerts.incidents import LEVELS, Alert, Incident
 from django_dhara.conf import project
 from django_dhara.humanize import NAME_BEGINS, NAME_ENDS, format_duration, isolate_name, strip_isolates, truncate_name
@@ -68,11 +69,9 @@ def find_url(database: str, item: AttentionItem | None = None) -> str:
     """Return the URL of the page for a problem. The default is the overview. Without an admin, return ""."""
     if not (apps.is_installed("django.contrib.admin") and getattr(settings, "ROOT_URLCONF", None)):
         return ""
-    from django_dhara.admin.links import Links
-
     try:
-        links = Links.of_database(database)
-        path = (item and links.of(item)[0]) or links.overview()
+        urls = AdminUrls(database)
+        path = (item and urls.of(item)[0]) or urls.overview()
     except Exception as error:  # noqa: BLE001 - the project's URLconf can raise anything when it is imported
         log_lines.ALERT_FAILED.log_throttled("link", channel="link", reason=repr(error))
         return ""
