@@ -1,4 +1,4 @@
-"""Keeps the import paths of released commits working.
+"""Keeps the promised names working: all names of the three 0.1.0 releases, and the public names of 1.0.
 
 An old path gives the same module object as the new one, so whatever is patched or compared through one path also holds
 for the other. The exception is a module whose path now belongs to a package: that package forwards its names.
@@ -30,18 +30,18 @@ from django_dhara._moved.tables import (
     MOVED_FROM_36ADD36,
     MOVED_FROM_85BFF0D5,
     MOVED_FROM_DC27481,
-    MOVED_FROM_E9335811,
+    MOVED_INTERNALS,
     REPLACED,
 )
 
 __all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "install", "released_name"]
 
-MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5 | MOVED_FROM_E9335811
+MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481 | MOVED_FROM_85BFF0D5
 _PREFIX = "django_dhara."
 #: The oldest path of each module: a later entry replaces an earlier one.
 _OLDEST = {
     new: old
-    for paths in (MOVED_FROM_E9335811, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
+    for paths in (MOVED_INTERNALS, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
     for old, new in paths.items()
 }
 #: The old path of each package that has lost modules or has moved, by its current path.

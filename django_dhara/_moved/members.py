@@ -54,7 +54,6 @@ MEMBERS = {
     "run.process_executor:ProcessExecutor": {"place": "get_traceback"},
     "run.signal_thread:SignalThread": {"lives": "is_alive"},
     "run.state:Run": {"is_superseded": "cutoff"},
-    "steps.running.steps:Steps": {"load_for_return": "load_unasked"},
     "telemetry.log_lines:Event": {"is_heard": "is_enabled", "murmur": "log_throttled", "tell": "log"},
     "telemetry.log_lines:LogThrottle": {"sum_up": "flush"},
     "worker.claim.claim_scope:ClaimScope": {

@@ -125,10 +125,6 @@ MOVED_FROM_85BFF0D5 = {
     "worker.unknown_functions": "worker.claim.prefetch",
     "worker.waker": "worker.control.waker",
 }
-MOVED_FROM_E9335811 = {
-    "steps.running.raised": "steps.inference.raised",
-    "steps.running.unwinding": "steps.inference.unwinding",
-}
 MOVED_FROM_DC27481 = {
     "access.waiting": "access.reasons",
     "admin.migrated": "_moved.old_tables",
@@ -229,6 +225,11 @@ REPLACED = {
     "tasks": "tasks.definition",
     "unique": "unique.options",
 }
+#: For the fingerprints of errors: the internal modules of 1.0 that have moved. Their old paths cannot be imported.
+MOVED_INTERNALS = {
+    "steps.running.raised": "steps.inference.raised",
+    "steps.running.unwinding": "steps.inference.unwinding",
+}
 #: For the fingerprints of errors: the functions and classes of a module that came from other modules.
 ARRIVED = {
     "_moved.diagnoses": {"doctor.waits": "sample_functions", "stats.schedules": "has_tables"},
@@ -238,31 +239,29 @@ ARRIVED = {
     "checkpoints": {"lifecycle.checkpoint": "can_write_checkpoint write_checkpoint"},
     "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},
     "contrib.celery.canvas._signature": {"contrib.celery.canvas": "Signature maybe_signature signature"},
-    "database.isolation": {"enqueue": "SerializationFailure isolation_explained"},
+    "database.isolation": {"enqueue": "SerializationFailure"},
     "database.link_sql": {"dependencies.links": "has_link"},
-    "database.schema": {"lifecycle.held": "can_hold if_present", "worker.presence": "missing_migrations"},
+    "database.schema": {"worker.presence": "missing_migrations"},
     "database.sql": {"dependencies.links": "chunks"},
-    "database.times": {"timing": "utc"},
     "encoding.ids": {"enqueue_rows": "new_id new_id_as_text"},
     "encoding.tracebacks": {"payload": "clean_text describe_exception"},
     "flows.wait_again": {"lifecycle.release": "wait_again wait_for_revived"},
-    "lifecycle.claim_one": {"lifecycle.take": "Terms"},
-    "lifecycle.expire": {"lifecycle.release": "Decided expire"},
+    "lifecycle.expire": {"lifecycle.release": "expire"},
     "lifecycle.running": {"lifecycle.runs": "Renewal Report renew"},
-    "limits.operations": {"limits": "_of_limit _subject pause reset resume set"},
+    "limits.operations": {"limits": "_subject pause reset resume set"},
     "maintenance.reaper": {"services": "Reaper"},
     "maintenance.services": {"services": "Service run_services"},
     "pruning.old_tasks": {"lifecycle.reaper": "count_expired prune prune_batch"},
     "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
-    "run.cutoff": {"run.overdue": "guard_commit raise_if_cut_off"},
+    "run.cutoff": {"run.overdue": "guard_commit"},
     "run.state": {"execution": "Reporter Run"},
     "stats.tally": {"stats.past": "Tally"},
     "tasks.backends": {
         "operate.follow_up": "wake",
-        "operations": "backend_class our_backend our_backends wake_at_commit",
+        "operations": "backend_class wake_at_commit",
         "tasks": "backend_of",
     },
-    "tasks.calls": {"operations": "checked_calls enqueue_many id_of with_upstreams"},
+    "tasks.calls": {"operations": "enqueue_many with_upstreams"},
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
 }
