@@ -50,6 +50,7 @@ from django.utils.duration import duration_iso_string
 from django.utils.functional import LazyObject
 
 from django_dhara.compat import DjangoTask, TaskResult
+from django_dhara.conf.shards import shard_databases
 from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, is_named_tuple
 from django_dhara.encoding.jsonb import SCALARS, Refused, Walk, class_name, key_path, key_text, normalise_leaf
 from django_dhara.errors import PayloadError, PayloadTypeError
@@ -382,8 +383,6 @@ def _allows_path(annotation: Annotation) -> bool:
 
 def instance_database(instance: Model) -> str:
     """Return the database to load an instance from: the one for writing it, which is never another shard's."""
-    from django_dhara.conf.shards import shard_databases
-
     source = instance._state.db  # noqa: SLF001
     return source if source in shard_databases() else router.db_for_write(instance.__class__, instance=instance)
 
