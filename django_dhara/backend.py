@@ -20,7 +20,7 @@ from django.db import transaction
 from django.dispatch import receiver
 
 from django_dhara import conf
-from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist, task_backends
+from django_dhara.compat import DjangoTask, InvalidTask, TaskResultDoesNotExist, task_backends
 from django_dhara.conf import routes
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking, explain
@@ -31,6 +31,7 @@ from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
 from django_dhara.tasks import Call, Task, registry, scopes
 from django_dhara.tasks.after import to_after
+from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
@@ -49,8 +50,8 @@ def _cache_key(task: DjangoTask) -> tuple[Any, ...] | None:
     return (task.func, task.queue_name, task.takes_context, task.priority) if is_plain and not task.run_after else None
 
 
-class QueueBackend(BaseTaskBackend):
-    """Base class for all of our backends, including the test ones. It handles options and task validation."""
+class QueueBackend(Backend):
+    """Base class for all of our backends, including the test ones. It validates and routes tasks."""
 
     task_class = Task
     supports_defer = True
@@ -69,14 +70,6 @@ class QueueBackend(BaseTaskBackend):
         self._valid: set[tuple[Any, ...]] = set()
         self._last_valid: DjangoTask | None = None
         self._rules: tuple[Any, ...] = ()
-
-    @cached_property
-    def settings(self) -> conf.Options:
-        """The backend's options. They are parsed on first use, so that an invalid one does not break imports.
-
-        A system check reports invalid options.
-        """
-        return conf.read_options(self.alias, self.options)
 
     def route(self, name: str) -> dict[str, Any]:
         """Return the options that the `ROUTES` setting assigns to the function with this name."""
@@ -140,10 +133,6 @@ class QueueBackend(BaseTaskBackend):
             explain(error, "enqueue()", "await aenqueue(...)")
             raise
 
-    def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
-        """Enqueue calls and return their results in the same order."""
-        raise NotImplementedError
-
     def get_result(self, result_id: str) -> TaskResult:
         """Return the result of the task with this id."""
         raise NotImplementedError
@@ -174,10 +163,6 @@ class QueueBackend(BaseTaskBackend):
 
     def send_message(self, task: UUID, name: str, value: str, types: str | None) -> SendResult:
         """Store an encoded message for a task; see `send`."""
-        raise NotImplementedError
-
-    def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
-        """Return the id of the newest task that has one of these function names and this key in this scope."""
         raise NotImplementedError
 
     def flow_of(self, member: TaskResult) -> Flow:

@@ -39,14 +39,13 @@ from django_dhara.signals import calls_user_code, current_task, has_active_recei
 from django_dhara.states import State
 from django_dhara.tasks import Call
 from django_dhara.tasks.after import After, after_from_ids
+from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.rows import Row, new_task
 from django_dhara.telemetry import counters, tracing
 from django_dhara.unique.deduplicate import copy_as_duplicate, extend_new_expiries, rows_to_insert
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
-
-    from django_dhara.backend import DharaBackend
 
 
 #: The maximum number of rows per INSERT. Larger statements are no faster, because the cost per row dominates.
@@ -64,7 +63,7 @@ class Enqueued(Sequence[TaskResult]):
     them all would take as long as validating the calls.
     """
 
-    def __init__(self, backend: DharaBackend, rows: Sequence[Row]) -> None:
+    def __init__(self, backend: Backend, rows: Sequence[Row]) -> None:
         self._backend, self._rows = backend, rows
 
     def __len__(self) -> int:
@@ -105,7 +104,7 @@ class Enqueued(Sequence[TaskResult]):
         return row.result
 
 
-def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult]:
+def enqueue(backend: Backend, calls: Sequence[Call]) -> Sequence[TaskResult]:
     """Insert the tasks of `calls` and return their results in the same order.
 
     Raises:
@@ -121,7 +120,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
     return Enqueued(backend, rows)
 
 
-def _insert_and_announce(backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_and_announce(backend: Backend, rows: list[Row]) -> None:
     connection = connections[backend.settings.database]
     warn_if_other_transaction(connection)
     if tracing.tracer is None:
@@ -138,7 +137,7 @@ def _insert_and_announce(backend: DharaBackend, rows: list[Row]) -> None:
     on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 
-def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_all(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row]) -> None:
     needs_transaction = any(row.twin_key is not None or row.awaits is not None for row in rows)
     if not needs_transaction:
         _insert_rows(connection, backend, rows)
@@ -159,13 +158,13 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
             row.result = copy_as_duplicate(_build_result(backend, first[row.twin_key]))
 
 
-def _warn_of_unique_duplicates(backend: DharaBackend, rows: list[Row]) -> None:
+def _warn_of_unique_duplicates(backend: Backend, rows: list[Row]) -> None:
     for row in rows:
         if row.result is not None:
             duplicates.warn_if_dropped(row, row.result, row.twin_metadata, backend.settings)
 
 
-def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_rows(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row]) -> None:
     if len(rows) == 1:
         _insert(connection, backend, rows)
         return
@@ -249,7 +248,7 @@ class _ExistingTaskPruned(Exception):
     """
 
 
-def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_many(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row]) -> None:
     # Always insert keys in sorted order. Otherwise two bulk enqueues with keys in common could deadlock.
     has_keys = any(row.key is not None for row in rows)
     ordered_rows = sorted(rows, key=lambda row: (row.function, row.stored_key) if row.key else ()) if has_keys else rows
@@ -268,7 +267,7 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
                 raise
 
 
-def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
+def _insert_chunks(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row], *, is_sorted: bool) -> None:
     """Insert the rows in chunks.
 
     If the rows were sorted by key, they all get the same enqueue time. They then run in the order of their ids, which
@@ -282,9 +281,7 @@ def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows:
             now = next((to_utc(row.enqueued_at) for row in chunk if row.enqueued_at), None)
 
 
-def _insert(
-    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
-) -> None:
+def _insert(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row], now: datetime | None = None) -> None:
     missing = _without_earlier_keys(connection, backend, rows)
     while missing:
         _insert_new_rows(connection, backend, missing, now)
@@ -301,7 +298,7 @@ def _insert(
             raise _ExistingTaskPruned
 
 
-def _without_earlier_keys(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> list[Row]:
+def _without_earlier_keys(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row]) -> list[Row]:
     """Leave out the duplicates that the unique index cannot see: those of tasks from before a rename or a scope."""
     uncertain_rows = [row for row in rows if row.key and (row.scope or getattr(row.task, "aliases", None))]
     if not uncertain_rows:
@@ -313,9 +310,7 @@ def _without_earlier_keys(connection: BaseDatabaseWrapper, backend: DharaBackend
     return [row for row in rows if row.result is None]
 
 
-def _insert_new_rows(
-    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None
-) -> None:
+def _insert_new_rows(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row], now: datetime | None) -> None:
     """Insert the rows whose keys are not in use yet. Set `enqueued_at` on inserted rows, and clear it on the rest."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     target = execute, backend.alias, current_task.get()
@@ -341,7 +336,7 @@ def _differ_only_in_payload(rows: list[Row]) -> bool:
     )
 
 
-def _read_existing_tasks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _read_existing_tasks(connection: BaseDatabaseWrapper, backend: Backend, rows: list[Row]) -> None:
     keys = defaultdict(list)
     for row in rows:
         for function, key in duplicates.places_of(row):
@@ -391,7 +386,7 @@ def _truncate(text: str) -> str:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def _build_result(backend: DharaBackend, row: Row) -> TaskResult:
+def _build_result(backend: Backend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
     task = results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds or 0))
@@ -421,7 +416,7 @@ def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[
 _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
 
 
-def _after_commit(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
+def _after_commit(backend: Backend, rows: list[Row], is_alone: bool) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
     This is an `on_commit` callback, because leaving an `atomic()` block without an error does not guarantee a commit.

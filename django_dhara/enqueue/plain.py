@@ -10,7 +10,7 @@ from dataclasses import fields
 from functools import partial
 from logging import DEBUG
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import OperationalError, connections
 
@@ -27,14 +27,12 @@ from django_dhara.results import TaskResult, new_task_result
 from django_dhara.signals import calls_user_code, current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.options import NoDelay, get_max_attempts
 from django_dhara.tasks.positions import plain_metadata
 from django_dhara.tasks.shards import new_task_id
 from django_dhara.telemetry import counters, tracing
-
-if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
 
 _STORED_FIELDS = {"func", "stored_name", "backend", "queue_name", "priority", "max_attempts", "timeout"}
 _UNSTORED_FIELDS = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed", "_named"}
@@ -42,7 +40,7 @@ _other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED_FI
 
 
 def enqueue_plain(
-    backend: DharaBackend, task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    backend: Backend, task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> TaskResult | None:
     """Enqueue a call through the fast path. Returns None, without doing anything, if the call does not qualify."""
     options = backend.settings
@@ -94,7 +92,7 @@ def enqueue_plain(
     return result
 
 
-def _after_commit(backend: DharaBackend, function: str, result: TaskResult, is_alone: bool) -> None:
+def _after_commit(backend: Backend, function: str, result: TaskResult, is_alone: bool) -> None:
     options, queue = backend.settings, result.task.queue_name
     object.__setattr__(result, "committed", True)
     counters.ENQUEUED.add(backend.alias, queue, function)

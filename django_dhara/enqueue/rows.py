@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
@@ -12,14 +11,12 @@ from django_dhara.errors import PayloadError, PayloadTooLarge
 from django_dhara.flows import inputs
 from django_dhara.tasks import Call
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.instances import check_instances
 from django_dhara.tasks.rows import Row, RowBuilder
 
-if TYPE_CHECKING:
-    from django_dhara.backend import QueueBackend
 
-
-def build_row(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
+def build_row(backend: Backend, call: Call, *, has_caller: bool = True) -> Row:
     """Validate a call and return its row. If `has_caller` is False, hooks add no metadata.
 
     Raises:
@@ -28,14 +25,14 @@ def build_row(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> 
     return _encode_and_build(call, _make_builder(backend, call.task, has_caller=has_caller), backend.settings)
 
 
-def build_rows(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
+def build_rows(backend: Backend, calls: Sequence[Call]) -> list[Row]:
     """Like `build_row`, but for many calls. Work that does not depend on the arguments is done once per task."""
     tasks, options = {id(call.task): call.task for call in calls}, backend.settings
     builders = {key: _make_builder(backend, task) for key, task in tasks.items()}
     return [_encode_and_build(call, builders[id(call.task)], options) for call in calls]
 
 
-def _make_builder(backend: QueueBackend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
+def _make_builder(backend: Backend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
     backend.validate_task(task)
     return RowBuilder(task, backend.settings, has_caller=has_caller)
 

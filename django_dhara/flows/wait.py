@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from threading import Event
 from time import monotonic
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -22,9 +22,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.errors import NotCommitted, WaitTimeout
 from django_dhara.flows import groups, links
 from django_dhara.states import NOT_NEEDED, REVIVABLE, State
-
-if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
+from django_dhara.tasks.backends import Backend
 
 #: The initial delay between polls. The delay doubles after each poll, up to the POLL_SECONDS setting.
 FIRST_POLL_SECONDS = 0.05
@@ -64,7 +62,7 @@ class Part(NamedTuple):
 class Watch:
     """The state of one `result.wait()` call. Create it on the caller's thread, which may have an open transaction."""
 
-    def __init__(self, backend: DharaBackend, task: str, seconds: float) -> None:
+    def __init__(self, backend: Backend, task: str, seconds: float) -> None:
         self._alias, self._options, self._task = backend.alias, backend.settings, task
         self._seconds, self._deadline = seconds, monotonic() + seconds
         self.is_in_transaction = connections[self._options.database].in_atomic_block

@@ -27,13 +27,12 @@ from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.keys import split_key, split_line
 from django_dhara.limits.token_waiter import Waiter
 from django_dhara.tasks import shards
-from django_dhara.tasks.backends import backend_class
+from django_dhara.tasks.backends import Backend, backend_class
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.tasks.routing import infer_shard
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
     from django_dhara.limits.options import AnyLimit, Rate
 
 #: How often `take()` checks whether a pause has ended, and how often it saves the rate's definition for display in the
@@ -66,7 +65,7 @@ def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[
         raise
 
 
-def _poll_for_token(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
+def _poll_for_token(backend: Backend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
     deadline = monotonic() + (inf if timeout is None else timeout)
     while True:
         time_left = max(deadline - monotonic(), 0.0)
@@ -85,7 +84,7 @@ def _poll_for_token(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: 
         yield seconds
 
 
-def _return_token(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
+def _return_token(backend: Backend, rate: Rate, waiter: Waiter) -> None:
     """Put the reserved token back. A database error is only logged, so that it does not hide the original exception."""
     if waiter.token is None:
         return
@@ -168,7 +167,7 @@ def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
 
 
 @contextmanager
-def _outside_transaction(backend: DharaBackend) -> Iterator[sql.Execute]:
+def _outside_transaction(backend: Backend) -> Iterator[sql.Execute]:
     """Yield a function that runs statements in autocommit mode. It uses Django's connection, or a new connection if
     Django's is in a transaction. In a `TestCase`, it always uses Django's connection."""
     options = backend.settings

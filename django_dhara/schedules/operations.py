@@ -20,12 +20,11 @@ from django_dhara.errors import ScheduleError, ShardError
 from django_dhara.schedules.define import build_definition, define, is_declared
 from django_dhara.schedules.options import Times, cron, every, to_recurrence
 from django_dhara.tasks import Call, registry, routing, shards
-from django_dhara.tasks.backends import backend_of, get_dhara_backend, wake_at_commit
+from django_dhara.tasks.backends import Backend, backend_of, get_dhara_backend, wake_at_commit
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara import models
-    from django_dhara.backend import DharaBackend
 
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
 
@@ -51,7 +50,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
         raise ScheduleError(f"schedule {name!r}: `call` must be created with task.bind(...), not {call!r}.")
     [call] = routing.route([call])
     routing.check_call_instances(call)
-    backend: DharaBackend = backend_of(call.task)
+    backend: Backend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
     with transaction.atomic(using=backend.settings.database):
@@ -156,7 +155,7 @@ def _backends_with(name: str, alias: str) -> Sequence[str]:
     return found
 
 
-def _get_schedule_id(name: str, backend: DharaBackend) -> int:
+def _get_schedule_id(name: str, backend: Backend) -> int:
     """Return the schedule's id, or 0 if it does not exist. No row has the id 0."""
     from django_dhara.models import Schedule
 

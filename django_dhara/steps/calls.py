@@ -25,9 +25,9 @@ from django_dhara.pruning.pins import pin
 from django_dhara.results import describe_failure, read_results
 from django_dhara.states import ERASED, REPLACED, State
 from django_dhara.steps.records import CalledTask
+from django_dhara.tasks.backends import Backend
 
 if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Call
 
@@ -64,7 +64,7 @@ WITH RECURSIVE failed(id) AS (
 SELECT id FROM failed"""
 
 
-def start(backend: DharaBackend, task: UUID, name: str, calls: Sequence[Call]) -> list[str]:
+def start(backend: Backend, task: UUID, name: str, calls: Sequence[Call]) -> list[str]:
     """Enqueue and link the calls, in the open transaction. Return the ids of their tasks, in the order of the calls.
 
     Raises:

@@ -14,9 +14,9 @@ from django_dhara.errors import LeaseLost
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls as called_tasks
 from django_dhara.steps.records import CalledTask, Record
+from django_dhara.tasks.backends import Backend
 
 if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Call
 
@@ -68,7 +68,7 @@ WHERE id = %(task)s AND lease = %(lease)s AND state || '' = 'RUNNING' RETURNING 
 class DatabaseSteps:
     """A `StepStore` for the run `lease` of a task."""
 
-    def __init__(self, backend: DharaBackend, task: UUID, lease: int, worker: UUID) -> None:
+    def __init__(self, backend: Backend, task: UUID, lease: int, worker: UUID) -> None:
         self._backend, self._task, self._database = backend, task, backend.settings.database
         self._execute = sql.on(self._database)
         self._run = {"task": task, "lease": lease, "worker": worker}

@@ -13,7 +13,7 @@ rows.py          builds the row of a new task, however it is created
 registry.py      the tasks that are registered in this process
 discovery.py     imports the modules that declare tasks
 sources.py       finds and parses the project's source files, for the system checks
-backends.py      the backends in TASKS
+backends.py      the interface of a backend, and the backends in TASKS
 shards.py        the shards of a sharded backend, and which of them has a task
 routing.py       chooses the shard of a new task
 instances.py     keeps the rows of one shard out of the tasks of another

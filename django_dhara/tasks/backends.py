@@ -1,9 +1,14 @@
-"""Finds the backends in TASKS and their databases, and wakes their workers. Database routers are not used."""
+"""Defines the interface of a backend, finds the backends in TASKS and their databases, and wakes their workers.
+
+Database routers are not used.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -11,11 +16,33 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils.module_loading import import_string
 
 from django_dhara import conf
-from django_dhara.compat import DjangoTask, task_backends
+from django_dhara.compat import BaseTaskBackend, DjangoTask, task_backends
 from django_dhara.database import notify
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
+    from django_dhara.results import TaskResult
+    from django_dhara.tasks import Call, scopes
+
+
+class Backend(BaseTaskBackend):
+    """The part of a backend that the lower layers use. `backend.py` has the rest, and the implementation."""
+
+    @cached_property
+    def settings(self) -> conf.Options:
+        """The backend's options. They are parsed on first use, so that an invalid one does not break imports.
+
+        A system check reports invalid options.
+        """
+        return conf.read_options(self.alias, self.options)
+
+    def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
+        """Enqueue calls and return their results in the same order."""
+        raise NotImplementedError
+
+    def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
+        """Return the id of the newest task that has one of these function names and this key in this scope."""
+        raise NotImplementedError
 
 
 def database_aliases() -> list[str]:

@@ -14,13 +14,12 @@ from django_dhara.encoding.snapshots import snapshot
 from django_dhara.errors import ShardError
 from django_dhara.tasks import registry, scopes, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
-from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.backends import Backend, backend_of
 from django_dhara.tasks.definition import Call, Task
 from django_dhara.tasks.routing import on_shard, route
 from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
     from django_dhara.results import TaskResult
 
 
@@ -56,7 +55,7 @@ def enqueue_many(calls: Iterable[Call[R]], *, after: Any = None, when: When | No
         raise ValueError(
             f"enqueue_many() requires all calls to use the same backend, but got {', '.join(sorted(aliases))}."
         )
-    backend: DharaBackend = backend_of(calls[0].task)
+    backend: Backend = backend_of(calls[0].task)
     return backend.enqueue_many(calls)
 
 
@@ -144,7 +143,7 @@ def _find_by_key(task: DjangoTask, key: str) -> tuple[Any, UUID] | None:
     return found[0] if found else None
 
 
-def find_in_backend(backend: DharaBackend, task: DjangoTask, key: str) -> UUID | None:
+def find_in_backend(backend: Backend, task: DjangoTask, key: str) -> UUID | None:
     """Return the id of the function's task that has this idempotency key in the caller's scope."""
     if scopes.SEPARATOR in key:  # it would name another scope
         return None
