@@ -27,7 +27,6 @@ from django_dhara.database.blocking import blocking, explain
 from django_dhara.flows import Flow, inputs
 from django_dhara.flows.operations import count_by_state
 from django_dhara.flows.tally import Tally, read_tally
-from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
 from django_dhara.tasks import Call, Task, registry, scopes
 from django_dhara.tasks.after import to_after
@@ -310,6 +309,8 @@ class DharaBackend(QueueBackend):
         return describe_wait(wait.record) if wait else waits_for(self.settings.database, task)
 
     def watch(self, task: str, seconds: float) -> Any:
+        from django_dhara.flows.wait import Watch
+
         return Watch(self, task, seconds)
 
     def check(self, **kwargs: Any) -> list[Any]:

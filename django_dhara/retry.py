@@ -10,20 +10,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias
 
 from django_dhara.durations import jitter, to_seconds, to_timedelta
-
-if TYPE_CHECKING:
-    from django_dhara.results import TaskResult
+from django_dhara.tasks.backoff import MAX_DELAY, Backoff, Constant
+from django_dhara.tasks.results import TaskResult
 
 __all__ = ["MAX_DELAY", "NEVER", "Backoff", "by_exception", "constant", "delay_from", "exponential", "full_jitter"]
-
-#: Returns the time until the next attempt, or None for no retry.
-Backoff: TypeAlias = Callable[[BaseException, "TaskResult"], float | timedelta | None]
-
-#: The longest delay, in seconds. A larger value is rejected, because it is probably milliseconds or a timestamp.
-MAX_DELAY = 31 * 24 * 3600.0
 
 #: The delay, in seconds, that is used if both the task's policy and the default policy fail.
 FALLBACK_DELAY = 60.0
@@ -70,31 +62,15 @@ class Exponential:
                 f"exponential backoff requires 0 < base <= cap, in seconds, but got {self.base!r} and {self.cap!r}"
             )
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float:
+    def __call__(self, exception: BaseException, task_result: TaskResult) -> float:
         return full_jitter(task_result.attempts, base=self.base, cap=self.cap)
-
-
-@dataclass(frozen=True, slots=True)
-class Constant:
-    """The fixed-delay backoff policy, created by `constant()`."""
-
-    seconds: float | timedelta
-
-    def __post_init__(self) -> None:
-        if not 0 <= to_seconds(self.seconds) <= MAX_DELAY:
-            raise ValueError(
-                f"a constant backoff must be a number of seconds from 0 to {MAX_DELAY:.0f}, not {self.seconds!r}"
-            )
-
-    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float:
-        return to_seconds(self.seconds)
 
 
 @dataclass(frozen=True, slots=True)
 class Never:
     """A backoff policy that never retries. `NEVER` is an instance of this class."""
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult") -> None:
+    def __call__(self, exception: BaseException, task_result: TaskResult) -> None:
         return None
 
 
@@ -111,7 +87,7 @@ class ByException:
     policies: tuple[tuple[type[BaseException], Backoff], ...]
     default: Backoff = _OMITTED
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult") -> float | timedelta | None:
+    def __call__(self, exception: BaseException, task_result: TaskResult) -> float | timedelta | None:
         for exception_class, policy in self.policies:
             if isinstance(exception, exception_class):
                 return policy(exception, task_result)
@@ -189,7 +165,7 @@ def select_policy(backoff: Backoff, exception: BaseException | None) -> Backoff 
 
 
 def delay_from(
-    backoff: Backoff, exception: BaseException, task_result: "TaskResult", *, default: Backoff
+    backoff: Backoff, exception: BaseException, task_result: TaskResult, *, default: Backoff
 ) -> tuple[float | None, BaseException | None]:
     """Call a backoff policy and return the delay before the next attempt. This never raises an exception.
 
@@ -215,7 +191,7 @@ def delay_from(
 
 
 def _call_backoff_policy(
-    policy: Backoff, exception: BaseException, task_result: "TaskResult"
+    policy: Backoff, exception: BaseException, task_result: TaskResult
 ) -> tuple[float | None, BaseException | None]:
     try:
         value: object = policy(exception, task_result)

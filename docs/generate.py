@@ -21,6 +21,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest import mock
 
@@ -43,6 +44,8 @@ from django_dhara.conf import defaults, project
 from django_dhara.enqueue import general
 from django_dhara.run import execution
 from django_dhara.steps.running.step_methods import StepMethods
+from django_dhara.tasks import backoff
+from django_dhara.tasks import results as task_results
 from django_dhara.telemetry import log_lines
 
 
@@ -74,11 +77,11 @@ def _number(value: float) -> str:
     return f"{int(value):,}" if value == int(value) else f"{value:g}"
 
 
-def reasons(cls: type) -> dict[str, str]:
-    """The `#:` comment above each attribute in the source of a class."""
+def reasons(owner: type | ModuleType) -> dict[str, str]:
+    """The `#:` comment above each attribute in the source of a class, or of the classes of a module."""
     found: dict[str, str] = {}
     comment: list[str] = []
-    for line in map(str.strip, inspect.getsource(cls).splitlines()):
+    for line in map(str.strip, inspect.getsource(owner).splitlines()):
         if line.startswith("#:"):
             comment.append(line.removeprefix("#:").strip())
         elif attribute := re.match(r"(\w+): .+ = ", line):
@@ -172,8 +175,8 @@ def task_fields() -> str:
 
 
 def result_attributes() -> str:
-    """Our attributes of a result, from the `#:` comments in results.py."""
-    texts = reasons(results.TaskResult)
+    """Our attributes of a result, from the `#:` comments in tasks/results.py."""
+    texts = reasons(task_results)
     del texts["_warnings"]
     texts["warnings`, `await awarnings()"] = _text(results.TaskResult.warnings)
     texts |= {name: _text(getattr(results.TaskResult, name)) for name in ("flow", "waits_for")}
@@ -199,7 +202,8 @@ POLICIES = ("exponential", "constant", "by_exception", "full_jitter")
 
 def policies_list() -> str:
     """Backoff policies: the constants with their `#:` comments, and the functions that make policies."""
-    comments = {name: text for text, name in re.findall(r"^#: (.*)\n(\w+)", inspect.getsource(retry), re.MULTILINE)}
+    source = inspect.getsource(backoff) + inspect.getsource(retry)
+    comments = {name: text for text, name in re.findall(r"^#: (.*)\n(\w+)", source, re.MULTILINE)}
     constants = "\n".join(f"- `{name}`: {comments[name]}" for name in ("Backoff", "NEVER"))
     return "\n\n".join([constants, *(_entry(name, getattr(retry, name)) for name in POLICIES)])
 

@@ -1,8 +1,10 @@
 """Defines `@task` and handles tasks up to the point where they are stored. Importing this package loads no models.
 
 definition.py    `@task`, `Task` and `Call`
+results.py       `TaskResult`
 static_types.py  the types of `@task` and `@on` for mypy and pyright
 options.py       converts and checks the options of `@task` and `using()`
+backoff.py       the type of `backoff=`, and the policy that a plain duration stands for
 arguments.py     checks the arguments of a call against the function
 parameters.py    the names and positions of the parameters of task functions
 positions.py     notices that a deploy has moved positional arguments

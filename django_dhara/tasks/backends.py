@@ -21,8 +21,8 @@ from django_dhara.database import notify
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
-    from django_dhara.results import TaskResult
     from django_dhara.tasks import Call, scopes
+    from django_dhara.tasks.results import TaskResult
 
 
 class Backend(BaseTaskBackend):

@@ -20,7 +20,7 @@ from django_dhara.tasks.routing import on_shard, route
 from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
-    from django_dhara.results import TaskResult
+    from django_dhara.tasks.results import TaskResult
 
 
 @blocking()

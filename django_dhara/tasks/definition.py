@@ -17,10 +17,10 @@ from django_dhara.durations import to_seconds
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
 from django_dhara.errors import ScheduleError
-from django_dhara.retry import Backoff
 from django_dhara.tasks import celery_hints, registry
 from django_dhara.tasks.after import After, When, to_after
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.backoff import Backoff
 from django_dhara.tasks.options import (
     Delay,
     LimitOption,
@@ -34,8 +34,8 @@ from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
-    from django_dhara.results import TaskResult
     from django_dhara.schedules.options import Recurrence, Times
+    from django_dhara.tasks.results import TaskResult
     from django_dhara.tasks.static_types import ContextTaskDecorator, TaskDecorator
     from django_dhara.unique import Unique
 

@@ -11,13 +11,13 @@ from uuid import UUID
 
 from django.conf import settings
 
-from django_dhara import retry
 from django_dhara.compat import InvalidTask, is_callable
 from django_dhara.conf import Options
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
+from django_dhara.tasks import backoff
 from django_dhara.tasks.after import WHEN
 
 if TYPE_CHECKING:
@@ -101,12 +101,12 @@ def _convert_backoff(value: object, option: str) -> object:
     if is_callable(value):
         return value
     seconds = to_seconds(value)
-    if not 0 <= seconds <= retry.MAX_DELAY:
+    if not 0 <= seconds <= backoff.MAX_DELAY:
         raise InvalidTask(
             f"{option} must be callable as backoff(exception, task_result), or seconds or a timedelta of up to 31 "
             f"days, not {value!r}."
         )
-    return retry.constant(seconds)
+    return backoff.Constant(seconds)
 
 
 def _convert_keep(value: object, option: str) -> float:

@@ -28,7 +28,7 @@ from django_dhara.tasks.scopes import Scope, lookup_scope
 from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
-    from django_dhara.results import TaskResult
+    from django_dhara.tasks.results import TaskResult
     from django_dhara.unique import Unique
 
 

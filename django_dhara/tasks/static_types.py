@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from typing_extensions import ParamSpec, TypeVar
 
     from django_dhara.limits.options import AnyLimit
-    from django_dhara.retry import Backoff
     from django_dhara.run.context import Context
     from django_dhara.schedules.options import Times
+    from django_dhara.tasks.backoff import Backoff
     from django_dhara.tasks.definition import Task
     from django_dhara.unique import Unique
 

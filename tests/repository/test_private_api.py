@@ -280,7 +280,7 @@ def test_a_multi_value_dict_shows_only_the_last_value_of_each_key():
     assert (dict(values.items()), dict(values.lists())) == ({"a": 2}, {"a": [1, 2]})
 
 
-@relies_on("Python", "__setstate__ __setstate__=", "results.py")
+@relies_on("Python", "__setstate__ __setstate__=", "tasks/results.py")
 def test_a_frozen_dataclass_with_slots_is_pickled_as_a_list_of_its_fields():
     """A result that version 1.0 has pickled is one field short."""
     point = dataclasses.make_dataclass("Point", ["x", "y"], frozen=True, slots=True)
@@ -581,7 +581,9 @@ def test_migrations_can_be_listed_and_planned(db):
 # ------------------------------------------------------------------------------------------ Django's tasks and mail
 
 
-@relies_on("Django or django-tasks", "_return_value", "contrib/celery/_lookup.py results.py steps/values.py")
+@relies_on(
+    "Django or django-tasks", "_return_value", "contrib/celery/_lookup.py results.py steps/values.py tasks/results.py"
+)
 def test_a_task_result_keeps_its_value_in_a_field():
     """The constructor of a result takes no return value, and the stored value is decoded only when it is read."""
     from django_dhara.compat import TaskResult, TaskResultStatus

@@ -13,20 +13,20 @@ pytestmark = pytest.mark.fast
 PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: The modules that a site with the admin and one task imports, by package. Add one only if every site needs it.
 AT_START = {
-    "": "apps backend compat durations errors hooks humanize lazy results retry signals states",
+    "": "apps backend compat durations errors hooks humanize lazy results signals states",
     "_moved": "classes members names tables",
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores defaults options project routes shards",
     "database": "blocking direct failover link_sql locking notify ownership prepared session sql views",
     "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
-    "flows": "groups inputs links operations tally wait",
+    "flows": "groups inputs links operations tally",
     "mail": "checks options",
     "migrations": "",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
     "workers",
-    "tasks": "after arguments backends calls celery_checks celery_hints definition discovery instances options "
-    "parameters registry routing scopes shards static_types",
+    "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery instances "
+    "options parameters registry results routing scopes shards static_types",
     "telemetry": "counters log_lines log_receivers optimizations task_warnings tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.
