@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from django_dhara.progress import progress_url
     from django_dhara.results import TaskResult
     from django_dhara.run.context import Context
-    from django_dhara.schedules.options import cron, every
     from django_dhara.steps.messages import asend, send
     from django_dhara.tasks import Call, Task, task
     from django_dhara.tasks.calls import enqueue_many
+    from django_dhara.tasks.recurrence import cron, every
     from django_dhara.unique import Unique
 
 __all__ = [
@@ -71,10 +71,10 @@ _NAMES = {
     "progress": "progress_url",
     "results": "TaskResult",
     "run.context": "Context",
-    "schedules.options": "cron every",
     "steps.messages": "asend send",
     "tasks": "Call Task task",
     "tasks.calls": "enqueue_many",
+    "tasks.recurrence": "cron every",
     "unique": "Unique",
 }
 

@@ -17,8 +17,8 @@ from django_dhara.api.schemas import (
     Timestamp,
     Type,
 )
-from django_dhara.limits.options import MAX_NUMBER
 from django_dhara.stats.limits import Status
+from django_dhara.tasks.limits import MAX_NUMBER
 
 _KEY_DESCRIPTION = 'The value of `per`; empty if the limit has no `per`. Null while DHARA["REDACT"] is set.'
 

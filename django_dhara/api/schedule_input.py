@@ -15,9 +15,9 @@ from django_dhara.api.schemas import NewTask
 from django_dhara.encoding import payload
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
 from django_dhara.schedules.define import Definition, build_definition
-from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.recurrence import Recurrence
 
 
 class CurrentCall(NamedTuple):

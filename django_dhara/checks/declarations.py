@@ -29,7 +29,7 @@ from django_dhara.tasks.shards import can_store, expand
 
 if TYPE_CHECKING:
     from django_dhara.limits.rules import Rule
-    from django_dhara.schedules.options import Recurrence
+    from django_dhara.tasks.recurrence import Recurrence
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 #: If a schedule's start or end is this close to the current time, it was probably computed with `now()` at import time.

@@ -1,8 +1,7 @@
 """Limits and rates: how many tasks run at once, and how often they start.
 
-options.py        `Limit` and `Rate`
 operations.py     `set()`, `reset()`, `pause()` and `resume()`
-keys.py           a task's limit keys, and the terms "line" and "lane"
+keys.py           the terms "key", "line" and "lane"
 rules.py          the limits that the code declares, and which of them apply
 overrides.py      the limit values and pauses that are set at run time
 capacity.py       counts how many more tasks may start under each key
@@ -14,11 +13,14 @@ claim_planner.py  decides which limited tasks a worker claims next
 rate_tokens.py    `Rate.take()` and `throttle()`, for running functions
 token_waiter.py   reserves a token for a waiting function, and returns it if it is not used
 explain.py        describes what a task waits for
+
+The options `Limit` and `Rate` are defined in `tasks/limits.py`.
 """
 
 from typing import TYPE_CHECKING
 
 from django_dhara.lazy import import_on_first_use
+from django_dhara.tasks.limits import Limit, Rate
 
 if TYPE_CHECKING:
     from django_dhara.limits.operations import (
@@ -27,9 +29,8 @@ if TYPE_CHECKING:
         resume,
         set,  # noqa: A004
     )
-    from django_dhara.limits.options import Limit, Rate
 
 __all__ = ["Limit", "Rate", "pause", "reset", "resume", "set"]
 
 if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
-    __getattr__ = import_on_first_use(__name__, {"operations": "pause reset resume set", "options": "Limit Rate"})
+    __getattr__ = import_on_first_use(__name__, {"operations": "pause reset resume set"})

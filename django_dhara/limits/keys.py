@@ -1,4 +1,4 @@
-"""Builds and parses limit keys, and defines the terms "line" and "lane".
+"""Defines the terms "key", "line" and "lane". `tasks/limit_keys.py` builds and parses the keys.
 
 A *key* is the name of a limit. If the limit has `per`, the name is followed by a tab and the `per` value. A *line*
 consists of the waiting tasks that have the same keys: if the first of these tasks is blocked by a limit, so are all the
@@ -6,29 +6,23 @@ others. The column `line` stores a task's keys, each followed by a line feed. A 
 function in one queue at one priority.
 """
 
+# ruff: noqa: PLC0414 - other modules import these names from here
+
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
-from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
-from django.db.models import Model
-
-from django_dhara.compat import signature
-from django_dhara.encoding.calls import restore_call, restore_call_if_possible
-from django_dhara.encoding.payload import Types
-from django_dhara.encoding.typed import to_plain
+from django_dhara.tasks.limit_keys import MAX_LINE_BYTES as MAX_LINE_BYTES
+from django_dhara.tasks.limit_keys import MAX_VALUE_BYTES as MAX_VALUE_BYTES
+from django_dhara.tasks.limit_keys import format_key_value as format_key_value
+from django_dhara.tasks.limit_keys import line_of as line_of
+from django_dhara.tasks.limit_keys import make_limit_key as make_limit_key
+from django_dhara.tasks.limit_keys import split_key as split_key
+from django_dhara.tasks.limit_keys import split_line as split_line
 
 if TYPE_CHECKING:
-    from django_dhara.limits.options import AnyLimit
-    from django_dhara.tasks import Task
-
-#: The column `line` is indexed, and PostgreSQL limits an index entry to about 2,700 bytes. A value that is too long is
-#: therefore truncated and given a hash as a suffix.
-MAX_VALUE_BYTES, MAX_LINE_BYTES = 100, 1200
+    from django_dhara.tasks.limits import AnyLimit
 
 
 class Lane(NamedTuple):
@@ -47,66 +41,6 @@ class Position(NamedTuple):
 
 
 START = Position("-infinity", "00000000-0000-0000-0000-000000000000")
-
-
-def make_limit_key(name: str, value: str = "") -> str:
-    return f"{name}\t{value}" if value else name
-
-
-def split_key(key: str) -> tuple[str, str]:
-    """Split a key into the limit's name and the `per` value."""
-    name, _, value = key.partition("\t")
-    return name, value
-
-
-def split_line(line: str) -> list[str]:
-    return line.split("\n")[:-1]
-
-
-def format_key_value(given: object) -> str:
-    """Convert a `per` value to the string used in a key. 7 and "7" produce the same string, and the conversion is
-    idempotent."""
-    if isinstance(given, Model):
-        given = to_plain(given)  # use a model's primary key, because str(instance) can change or be ambiguous
-    text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
-    if not text or not text.isprintable() or text != text.strip():
-        text = json.dumps(text)
-    data = text.encode()
-    if len(data) <= MAX_VALUE_BYTES:
-        return text
-    return f"{data[: MAX_VALUE_BYTES - 20].decode(errors='ignore')}~{blake2b(data, digest_size=8).hexdigest()}"
-
-
-def line_of(
-    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "", types: Types | None = None
-) -> str:
-    """Return a call's limit keys, as stored in the `line` column. This runs user code if a limit's `per` is a callable.
-
-    Args:
-        before: the task's current `line`. If it has keys for limits that this process does not define, those keys are
-            kept. Other workers may define those limits, and would just add the keys back.
-        types: the stored type information, if the arguments are in their stored form.
-    """
-    if types and any(callable(limit.per) for limit in task.limits):
-        args, kwargs = restore_call(task, list(args), dict(kwargs), types)
-    elif types and re.search("'(namedtuple|bytes|json)'", str(types)):  # their stored form depends on the annotation
-        args, kwargs = restore_call_if_possible(task, list(args), dict(kwargs), types)
-    keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
-    other_keys = [key for key in split_line(before) if split_key(key)[0] not in keys]
-    return "".join(f"{key}\n" for key in [*keys.values(), *other_keys])
-
-
-_signature: Callable[[Any], Any] = lru_cache(maxsize=1000)(signature)
-
-
-def _get_per_value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    if limit.per is None:
-        return ""
-    if callable(limit.per):
-        return format_key_value(limit.per(*args, **kwargs))
-    bound = _signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
-    bound.apply_defaults()
-    return format_key_value(to_plain(bound.arguments[limit.per]))
 
 
 def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:

@@ -12,9 +12,9 @@ from django_dhara.database.blocking import blocking
 from django_dhara.encoding.typed import to_plain
 from django_dhara.limits import rules
 from django_dhara.limits.keys import format_key_value
-from django_dhara.limits.options import AnyLimit, check_number
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import get_dhara_backend
+from django_dhara.tasks.limits import AnyLimit, check_number
 
 if TYPE_CHECKING:
     from django_dhara.limits.overrides import Subject

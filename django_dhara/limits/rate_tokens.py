@@ -33,7 +33,7 @@ from django_dhara.tasks.routing import infer_shard
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.limits.options import AnyLimit, Rate
+    from django_dhara.tasks.limits import AnyLimit, Rate
 
 #: How often `take()` checks whether a pause has ended, and how often it saves the rate's definition for display in the
 #: admin.

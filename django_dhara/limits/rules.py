@@ -17,7 +17,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks.shards import can_store
 
 if TYPE_CHECKING:
-    from django_dhara.limits.options import AnyLimit
+    from django_dhara.tasks.limits import AnyLimit
 
 
 class Rule(NamedTuple):

@@ -1,9 +1,6 @@
 """Schedules: recurring tasks.
 
-    options.py      `cron()` and `every()`
     operations.py   `set()`, `get()`, `remove()`, `pause()`, `resume()` and `run_now()`
-    cron_syntax.py  parses cron expressions, including common variants
-    times.py        calculates when a schedule is due
     define.py       stores schedules that are declared in code, set at run time or created in the admin
     owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
     renames.py      prevents duplicate schedules when a function is renamed
@@ -13,6 +10,8 @@
     tick.py         enqueues the tasks of the slots that are due
     slots.py        stores a task's scheduled time in its metadata
 
+`cron()` and `every()` are defined in `tasks/recurrence.py`.
+
 A *slot* is a point in time at which a schedule is due. Starting the due slots is called a *tick*. There is no leader,
 so any worker can do it. A single statement inserts both a slot and its task, and the slots table rejects duplicates.
 """
@@ -20,6 +19,7 @@ so any worker can do it. A single statement inserts both a slot and its task, an
 from typing import TYPE_CHECKING
 
 from django_dhara.lazy import import_on_first_use
+from django_dhara.tasks.recurrence import cron, every
 
 if TYPE_CHECKING:
     from django_dhara.schedules.operations import (
@@ -30,11 +30,8 @@ if TYPE_CHECKING:
         run_now,
         set,  # noqa: A004
     )
-    from django_dhara.schedules.options import cron, every
 
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
 
 if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
-    __getattr__ = import_on_first_use(
-        __name__, {"operations": "get pause remove resume run_now set", "options": "cron every"}
-    )
+    __getattr__ = import_on_first_use(__name__, {"operations": "get pause remove resume run_now set"})

@@ -22,10 +22,10 @@ from django_dhara.encoding.payload import OPTIONS_KEY, check_text
 from django_dhara.errors import DharaError, PayloadError, ScheduleError
 from django_dhara.schedules import owners, renames
 from django_dhara.schedules.delete import delete_schedules
-from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.tasks.rows import one_time_options
 from django_dhara.tasks.shards import expand
 

@@ -18,9 +18,9 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.errors import ScheduleError, ShardError
 from django_dhara.schedules.define import build_definition, define, is_declared
-from django_dhara.schedules.options import Times, cron, every, to_recurrence
 from django_dhara.tasks import Call, registry, routing, shards
 from django_dhara.tasks.backends import Backend, backend_of, get_dhara_backend, wake_at_commit
+from django_dhara.tasks.recurrence import Times, cron, every, to_recurrence
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

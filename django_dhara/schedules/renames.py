@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from django_dhara.database.sql import Execute
 from django_dhara.schedules.delete import delete_late_slots
-from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Recurrence
 
 if TYPE_CHECKING:
     from django_dhara.schedules.tick import DueSchedule

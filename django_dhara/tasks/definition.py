@@ -33,11 +33,11 @@ from django_dhara.tasks.options import (
 from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:
-    from django_dhara.limits.options import AnyLimit
-    from django_dhara.schedules.options import Recurrence, Times
+    from django_dhara.tasks.limits import AnyLimit
+    from django_dhara.tasks.recurrence import Recurrence, Times
     from django_dhara.tasks.results import TaskResult
     from django_dhara.tasks.static_types import ContextTaskDecorator, TaskDecorator
-    from django_dhara.unique import Unique
+    from django_dhara.tasks.unique import Unique
 
 #: The maximum size, as JSON, of the arguments of a schedule that is declared in code.
 MAX_SCHEDULED_BYTES = 1_000_000
@@ -379,7 +379,7 @@ def task(
 
 def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     """Return the task's schedules, after checking their arguments and that multiple schedules have distinct names."""
-    from django_dhara.schedules.options import to_recurrences  # needed to parse a plain cron string
+    from django_dhara.tasks.recurrence import to_recurrences  # a site without schedules does not need it
 
     try:
         schedules = to_recurrences(task.schedule)  # Django's own `@task` passes the value on unchecked

@@ -21,8 +21,8 @@ from django_dhara.tasks import backoff
 from django_dhara.tasks.after import WHEN
 
 if TYPE_CHECKING:
-    from django_dhara.limits.options import AnyLimit
     from django_dhara.tasks.definition import Task
+    from django_dhara.tasks.limits import AnyLimit
 
 #: The maximum length of a key. Keys are indexed, and PostgreSQL limits an index entry to about 2,700 bytes.
 MAX_KEY_LENGTH = 255
@@ -39,11 +39,11 @@ def get_max_attempts(task: Any, options: Options) -> int:
 
 
 class LimitOption:
-    """The base class of `Limit` and `Rate`. It lets this module recognize them without importing `limits/`."""
+    """The base class of `Limit` and `Rate`. It spares a site without limits the import of `limits.py`."""
 
 
 class UniqueOption:
-    """The base class of `Unique`. It lets this module recognize that option without importing `unique/`."""
+    """The base class of `Unique`. It spares a site without unique tasks the import of `unique.py`."""
 
     __slots__ = ()
 

@@ -29,7 +29,7 @@ from django_dhara.tasks.shards import new_task_id
 
 if TYPE_CHECKING:
     from django_dhara.tasks.results import TaskResult
-    from django_dhara.unique import Unique
+    from django_dhara.tasks.unique import Unique
 
 
 @dataclass(slots=True)

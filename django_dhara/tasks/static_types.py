@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     # but every type checker recognizes `typing_extensions`, even if it is not installed.
     from typing_extensions import ParamSpec, TypeVar
 
-    from django_dhara.limits.options import AnyLimit
     from django_dhara.run.context import Context
-    from django_dhara.schedules.options import Times
     from django_dhara.tasks.backoff import Backoff
     from django_dhara.tasks.definition import Task
-    from django_dhara.unique import Unique
+    from django_dhara.tasks.limits import AnyLimit
+    from django_dhara.tasks.recurrence import Times
+    from django_dhara.tasks.unique import Unique
 
     #: The parameters of a task's function, without the context.
     P = ParamSpec("P", default=...)

@@ -12,10 +12,10 @@ from django_dhara.encoding.typed import to_plain
 from django_dhara.enqueue.rows import build_row
 from django_dhara.limits import rate_tokens
 from django_dhara.limits.keys import format_key_value, split_key, split_line
-from django_dhara.limits.options import AnyLimit
 from django_dhara.limits.rules import make_rule
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
+from django_dhara.tasks.limits import AnyLimit
 from django_dhara.tasks.shards import any_backend_of
 
 #: The throttled keys and their durations in seconds, for each open `assert_throttles()` block.

@@ -17,9 +17,9 @@ from django_dhara.durations import parse_time_or_duration
 from django_dhara.encoding.calls import encode_call
 from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
-from django_dhara.schedules.options import Recurrence, Times, to_recurrences
-from django_dhara.schedules.times import validate_cron_line
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Recurrence, Times, to_recurrences
+from django_dhara.tasks.schedule_times import validate_cron_line
 from django_dhara.testing.asserts import backend_alias
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 

@@ -19,9 +19,9 @@ from django_dhara.models import Schedule, Slot, Task
 from django_dhara.results import TaskResult, read_results, to_django_datetime
 from django_dhara.run import announcements
 from django_dhara.schedules import define, tick
-from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import expand
 from django_dhara.testing.backends import MemoryBackend, get_backend

@@ -22,8 +22,8 @@ from django_dhara.conf import project
 from django_dhara.events import topics
 from django_dhara.limits import operations, overrides, rate_tokens
 from django_dhara.run.context import Context
-from django_dhara.schedules.options import Options
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Options
 from tests.app.tasks import add
 
 pytestmark = pytest.mark.fast

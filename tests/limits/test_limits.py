@@ -19,11 +19,11 @@ from django_dhara.limits import fairness, keys, rate_tokens, rules
 from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim import claim_limited, hold_again
 from django_dhara.limits.claim_planner import LimitClaimer
-from django_dhara.limits.options import of_task
 from django_dhara.maintenance.pruner import prune_limits
 from django_dhara.models import LimitKey, Override, Task, Worker
 from django_dhara.operate.tasks import change
 from django_dhara.tasks import registry
+from django_dhara.tasks.limits import of_task
 from django_dhara.testing import run_all, run_one
 from tests.app.limited import API, PDF, be_refused, book, call, mail, preview, refund, reindex, render, sync
 from tests.app.tasks import add

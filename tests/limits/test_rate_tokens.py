@@ -14,9 +14,10 @@ from django.db import OperationalError, transaction
 
 from django_dhara import Rate, task
 from django_dhara.errors import SoftTimeout
-from django_dhara.limits import options, rate_tokens
+from django_dhara.limits import rate_tokens
 from django_dhara.models import LimitKey
 from django_dhara.signals import current_run
+from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
@@ -52,7 +53,7 @@ def interrupt_sleep(monkeypatch, error):
     def sleep(seconds):
         raise error
 
-    monkeypatch.setattr(options, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(limit_options, "time", SimpleNamespace(sleep=sleep))
 
 
 @pytest.mark.parametrize("error", [SoftTimeout, asyncio.CancelledError, KeyboardInterrupt])
@@ -79,7 +80,7 @@ def test_a_failed_return_is_logged_and_does_not_hide_the_exception(rate, monkeyp
     def fail(backend):
         raise OperationalError("the server is away")
 
-    monkeypatch.setattr(options, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(limit_options, "time", SimpleNamespace(sleep=sleep))
     with pytest.raises(SoftTimeout):
         rate.take()
     assert f"Could not return a token to rate limit '{rate.name}': the server is away" in caplog.text

@@ -20,8 +20,7 @@ from django_dhara import conf, doctor, results, schedules, task, tasks
 from django_dhara.checks import settings
 from django_dhara.events import topics
 from django_dhara.run import execution
-from django_dhara.schedules import options
-from django_dhara.tasks import registry
+from django_dhara.tasks import recurrence, registry
 from django_dhara.testing import assert_scheduled, enqueued, fire, run_all
 from example_project.shop.models import Order, Product
 
@@ -242,10 +241,10 @@ def named(name):
 
 def test_the_examples_of_schedules_run(run_page):
     page = run_page("topics/schedules.md", tasks={"send_statement": named("send_statement")}, models={"Order": Order})
-    assert_scheduled(page.clean_up, options.cron("0 3 * * *", tz="Europe/Berlin"))
+    assert_scheduled(page.clean_up, recurrence.cron("0 3 * * *", tz="Europe/Berlin"))
     assert schedules.get("shop.tasks.import_products all").payload["args"] == ["all"]
     page.save_customer(SimpleNamespace(pk=7, statement_at="0 6 1 * *", save=lambda: None))
-    assert_scheduled(page.send_statement, options.cron("0 6 1 * *"), 7)
+    assert_scheduled(page.send_statement, recurrence.cron("0 6 1 * *"), 7)
     Order.objects.create(product=Product.objects.create(name="Tea", price=4), quantity=1, customer="a@example.com")
     Order.objects.update(placed_at=F("placed_at") - page.SETTLED)  # or it would miss a slot that is about to come
     fire(page.report_sales)
@@ -274,7 +273,7 @@ def test_every_option_of_a_schedule_is_on_its_page():
     page = (ROOT / "docs/topics/schedules.md").read_text(encoding="utf-8")
     [table] = re.findall(r"^\| option \|.*\n((?:\|.*\n)+)", page, flags=re.MULTILINE)
     names = {name for row in table.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])}
-    assert names == {"tz", *options.Options.__annotations__}
+    assert names == {"tz", *recurrence.Options.__annotations__}
 
 
 def test_the_examples_of_events_run(run_page, monkeypatch, capsys):

@@ -11,8 +11,8 @@ from cronsim import CronSim
 
 from django_dhara import cron
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.cron_syntax import MAX_LINE_LENGTH
-from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks.cron_syntax import MAX_LINE_LENGTH
+from django_dhara.tasks.recurrence import Recurrence
 from tests.upgrades.versions import NoHistory, files_of
 
 pytestmark = pytest.mark.fast

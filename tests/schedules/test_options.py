@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from django_dhara import cron, every
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.options import GRACE_PERIOD, Recurrence
+from django_dhara.tasks.recurrence import GRACE_PERIOD, Recurrence
 from tests.support.effort import examples
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)

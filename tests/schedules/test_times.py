@@ -10,8 +10,8 @@ from cronsim import CronSim
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_dhara.schedules import times
-from django_dhara.schedules.times import NICKNAMES, Cron
+from django_dhara.tasks import schedule_times as times
+from django_dhara.tasks.schedule_times import NICKNAMES, Cron
 from tests.support import cronie
 from tests.support.effort import examples, some
 

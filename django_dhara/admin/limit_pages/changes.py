@@ -22,10 +22,10 @@ from django_dhara.encoding.user_text import UnclearText
 from django_dhara.humanize import format_number
 from django_dhara.limits import overrides
 from django_dhara.limits.keys import format_key_value
-from django_dhara.limits.options import MAX_NUMBER
 from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
 from django_dhara.search import times
+from django_dhara.tasks.limits import MAX_NUMBER
 
 #: The `object_id` that is used for all admin log entries about pausing or resuming a function. It cannot clash with the
 #: id of a limit, because limit ids always contain a colon.

@@ -36,9 +36,9 @@ from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
-from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.recurrence import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import is_sharded
 

@@ -19,8 +19,8 @@ from django.utils.translation import ngettext
 from django_dhara.admin.text import colored_label, relative_time_html, visible
 from django_dhara.database.times import to_utc
 from django_dhara.schedules.define import load_recurrence
-from django_dhara.schedules.options import Recurrence, get_time_zone
 from django_dhara.states import State
+from django_dhara.tasks.recurrence import Recurrence, get_time_zone
 
 #: The number of upcoming runs to show in the preview.
 PREVIEW_RUNS = 5

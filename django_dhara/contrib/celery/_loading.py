@@ -13,9 +13,9 @@ from django_dhara.contrib.celery import _arguments, _native, _options, _sending,
 from django_dhara.contrib.celery.schedules import recurrence_of
 from django_dhara.errors import ScheduleError, UnknownFunction
 from django_dhara.schedules.define import build_definition
-from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.celery_hints import BUILT_IN_TASKS
+from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from django_dhara.contrib.celery.exceptions import NotRegistered
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app import Celery
     from django_dhara.contrib.celery.app.task import Context, Task
-    from django_dhara.schedules.options import Recurrence
+    from django_dhara.tasks.recurrence import Recurrence
 
 
 class Tasks(dict[str, "Task"]):

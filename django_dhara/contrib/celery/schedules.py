@@ -14,8 +14,8 @@ from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._unmapped import REMEDIES, map_keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.options import Options, Recurrence, cron, every
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Options, Recurrence, cron, every
 
 __all__ = [
     "BaseSchedule",

@@ -29,8 +29,8 @@ from django_dhara.management.importers.translation import (
     Translation,
     find_task,
 )
-from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Recurrence
 
 _RUNS_FROM_CODE_MESSAGE = "Workers run this beat_schedule entry automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")

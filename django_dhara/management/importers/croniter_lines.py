@@ -10,7 +10,7 @@ from itertools import islice, zip_longest
 from typing import Any
 
 from django_dhara.management.importers.translation import RowNotMovable
-from django_dhara.schedules.options import cron
+from django_dhara.tasks.recurrence import cron
 
 NOT_COMPARED = "Its run times could not be compared with django-q2's. Install croniter to compare them."
 #: The number of run times to compare for each part of a cron expression, and the date at which the comparison starts.

@@ -24,8 +24,8 @@ from django_dhara.database.times import to_utc
 from django_dhara.management.importers.croniter_lines import translate_cron_line
 from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.translation import RowNotMovable, ScheduleSpec, Translation, find_task
-from django_dhara.schedules.options import Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import registry
+from django_dhara.tasks.recurrence import Recurrence, cron, every, get_time_zone
 
 #: Keyword arguments that `async_task` treats as its own options instead of passing them to the function.
 _OPTIONS = (

@@ -27,9 +27,9 @@ from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.translation import RowNotMovable, RowNotNeeded, ScheduleSpec, Translation
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import Definition, build_definition, define
-from django_dhara.schedules.options import get_time_zone
 from django_dhara.tasks import Task
 from django_dhara.tasks.backends import wake_at_commit
+from django_dhara.tasks.recurrence import get_time_zone
 from django_dhara.tasks.routing import route
 from django_dhara.tasks.rows import new_task
 

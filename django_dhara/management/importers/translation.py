@@ -10,8 +10,8 @@ from typing import Any
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.errors import UnknownFunction
-from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import Call, Task, options, registry
+from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.tasks.shards import any_backend_of, expand
 
 

@@ -23,9 +23,9 @@ from django_dhara.contrib.celery.app.settings import Settings
 from django_dhara.contrib.celery.app.task import Task as BaseTask
 from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
-from django_dhara.schedules.options import get_time_zone
 from django_dhara.tasks import registry
 from django_dhara.tasks.discovery import import_root
+from django_dhara.tasks.recurrence import get_time_zone
 
 Packages = Iterable[str] | Callable[[], Iterable[str]] | None
 _BUILT_IN = {

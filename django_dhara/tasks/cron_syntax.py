@@ -1,7 +1,8 @@
 """Parses cron expressions ("lines"), including common variants, and warns about commonly misunderstood ones.
 
-A schedule stores only the syntax that `times.validate_cron_line` accepts, so that workers of the previous release can
-run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
+A schedule stores only the syntax that `schedule_times.validate_cron_line` accepts, so that workers of the previous
+release can run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was
+written.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 from cronsim import CronSim
 
-from django_dhara.schedules.times import BEGINNING, validate_cron_line
+from django_dhara.tasks.schedule_times import BEGINNING, validate_cron_line
 
 #: The maximum length of a cron expression, in characters. Listing every value of every field takes fewer than 400.
 MAX_LINE_LENGTH = 1000

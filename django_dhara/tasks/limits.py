@@ -25,7 +25,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
-from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
+from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
@@ -60,7 +60,7 @@ class AnyLimit(LimitOption):
 
     @staticmethod
     def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
-        """Validate a task's limits. It is a method so that `Task` can call it without importing this module."""
+        """Validate a task's limits. It is a method so that a site without limits does not import this module."""
         return of_task(task, given)
 
     line_of = staticmethod(line_of)

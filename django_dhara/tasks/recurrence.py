@@ -19,8 +19,8 @@ from django_dhara.conf import short_repr
 from django_dhara.database.times import to_utc
 from django_dhara.durations import to_seconds, to_timedelta
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.cron_syntax import cron_warnings, parse_cron_line
-from django_dhara.schedules.times import Cron, Interval, Timing
+from django_dhara.tasks.cron_syntax import cron_warnings, parse_cron_line
+from django_dhara.tasks.schedule_times import Cron, Interval, Timing
 
 #: Maps each string value of the `missed` option to the maximum number of missed runs to catch up on.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
@@ -100,6 +100,9 @@ class Recurrence:
         digest = blake2b(f"{name} {slot.timestamp()}".encode(), digest_size=8).digest()
         return self.jitter * (int.from_bytes(digest) / 2**64)
 
+
+# The pickle of a task names this class by its module, and the previous release must be able to read it.
+Recurrence.__module__ = "django_dhara.schedules.options"
 
 #: The ways to specify when a schedule is due. A string is short for `cron(string)`, and a duration is short for
 #: `every(duration)`.
