@@ -44,8 +44,8 @@ _OLDEST = {
     for paths in (MOVED_INTERNALS, MOVED_FROM_85BFF0D5, MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36)
     for old, new in paths.items()
 }
-#: The old path of each package that has lost modules or has moved, by its current path.
-_OLD_PACKAGES = {MOVED.get(package, package): package for old in MOVED if (package := old.rpartition(".")[0])}
+#: The oldest path of each package that has lost modules or has moved, by its current path.
+_OLD_PACKAGES = {MOVED.get(package, package): package for old in reversed(MOVED) if (package := old.rpartition(".")[0])}
 
 
 def released_name(module: str, function: str = "") -> str:

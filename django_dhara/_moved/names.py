@@ -923,12 +923,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "place": "next_slot_and_start",
         "recurrence_of": "load_recurrence",
     },
-    "schedules.options": {
-        "LONGEST": "MAX_INTERVAL",
-        "PUNCTUAL": "GRACE_PERIOD",
-        "SHORTEST": "MIN_INTERVAL",
-        "zone": "get_time_zone",
-    },
     "schedules.slots": {"SlotOf": "TaskSlot", "slot_of": "parse_slot", "with_slot": "dump_metadata_with_slot"},
     "schedules.tick": {
         "has_table": "_moved.old_tables.has_schedule_table",
@@ -937,12 +931,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "Started": "StartedTask",
         "due": "due_schedules",
         "look": "next_due_time",
-    },
-    "schedules.times": {
-        "LONGEST_CHANGE": "MAX_DST_SHIFT",
-        "STRIDE": "SEARCH_STEP",
-        "cron_line": "validate_cron_line",
-        "utc": "database.times.to_utc",
     },
     "search": {
         "Found": "MatchCount",
@@ -1100,6 +1088,18 @@ RENAMED: dict[str, dict[str, str]] = {
     "tasks.arguments": {"MOST_FORMS": "MAX_FORMS"},
     "tasks.backends": {"aliases": "database_aliases"},
     "tasks.celery_hints": {"explained": "reject_celery_options"},
+    "tasks.recurrence": {
+        "LONGEST": "MAX_INTERVAL",
+        "PUNCTUAL": "GRACE_PERIOD",
+        "SHORTEST": "MIN_INTERVAL",
+        "zone": "get_time_zone",
+    },
+    "tasks.schedule_times": {
+        "LONGEST_CHANGE": "MAX_DST_SHIFT",
+        "STRIDE": "SEARCH_STEP",
+        "cron_line": "validate_cron_line",
+        "utc": "database.times.to_utc",
+    },
     "telemetry.counters": {"Sum": "HistogramSnapshot", "fold": "overflow_labels", "most_series": "max_series"},
     "telemetry.log_lines": {
         "LONGEST_SECONDS": "MAX_PAUSE_SECONDS",

@@ -81,6 +81,7 @@ MOVED_FROM_85BFF0D5 = {
     "lifecycle.retention": "pruning.retention",
     "lifecycle.wait_again": "flows.wait_again",
     "lifecycle.waits": "flows.waits",
+    "limits.options": "tasks.limits",
     "run.checkpoints": "checkpoints",
     "run.commits": "database.commits",
     "run.each": "steps.running.each",
@@ -91,6 +92,10 @@ MOVED_FROM_85BFF0D5 = {
     "run.step_methods": "steps.running.step_methods",
     "run.steps": "steps.running.steps",
     "run.suspects": "_moved.worker",
+    "schedules.cron_syntax": "tasks.cron_syntax",
+    "schedules.options": "tasks.recurrence",
+    "schedules.times": "tasks.schedule_times",
+    "unique.options": "tasks.unique",
     "worker.batch_size": "worker.settle.batch_size",
     "worker.burst": "worker.control.burst",
     "worker.claim_scope": "worker.claim.claim_scope",
@@ -186,7 +191,7 @@ MOVED_FROM_DC27481 = {
     "operate.follow_up": "flows.follow_up",
     "operate.operations": "operate.tasks",
     "project": "conf.project",
-    "recurrence": "schedules.options",
+    "recurrence": "tasks.recurrence",
     "registry": "tasks.registry",
     "routes": "conf.routes",
     "run.child": "run.child_main",
@@ -206,7 +211,7 @@ MOVED_FROM_DC27481 = {
     "stats.present": "stats.current",
     "stats.trouble": "stats.problems",
     "task_options": "tasks.options",
-    "timing": "schedules.times",
+    "timing": "tasks.schedule_times",
     "topics": "events.topics",
     "worker.claiming": "worker.claim.safe_claim",
     "worker.intake": "worker.claims",
@@ -220,10 +225,10 @@ REPLACED = {
     "events": "telemetry.log_lines",
     "flows": "flows.operations",
     "health": "health.checks",
-    "limits": "limits.options",
+    "limits": "tasks.limits",
     "schedules": "schedules.operations",
     "tasks": "tasks.definition",
-    "unique": "unique.options",
+    "unique": "tasks.unique",
 }
 #: For the fingerprints of errors: the internal modules of 1.0 that have moved. Their old paths cannot be imported.
 MOVED_INTERNALS = {
@@ -261,7 +266,14 @@ ARRIVED = {
         "operations": "backend_class wake_at_commit",
         "tasks": "backend_of",
     },
+    "tasks.backoff": {"retry": "Constant"},
     "tasks.calls": {"operations": "enqueue_many with_upstreams"},
+    "tasks.limit_keys": {
+        "limiting.lines": "_get_per_value format_key_value line_of make_limit_key split_key split_line"
+    },
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
+    "tasks.results": {
+        "results": "TaskResult _error_line _set_state _timeout_to_seconds describe_failure warnings_of with_warnings"
+    },
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
 }
