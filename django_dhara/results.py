@@ -94,14 +94,8 @@ def result_from_row(
             function that this process has not loaded yet.
         types: the type notes of `args` and `kwargs`.
     """
-    attempts = list(attempts)
-    errors = [TaskError(exception_class_path=a.error_class, traceback=a.traceback) for a in attempts]
-    worker_ids = [str(a.worker_id) for a in attempts]
     has_current = row.state in (State.RUNNING, State.COMPLETED)
-    if has_current and row.worker_id:
-        worker_ids.append(str(row.worker_id))
-    if row.state == State.CANCELED:
-        append_canceled_error(errors)
+    errors, worker_ids = _errors_and_workers(row, list(attempts), has_current=has_current)
     task = task_from_row(row, imports=imports)
     args, kwargs = calls.restore_call_if_possible(task, args, kwargs, types)
     return build_result(
@@ -125,6 +119,19 @@ def result_from_row(
         counted=row.failures + row.lost + has_current,
         _warnings=row._state.db or (),  # noqa: SLF001 - documented by Django
     )
+
+
+def _errors_and_workers(
+    row: models.Task, attempts: list[models.Attempt], *, has_current: bool
+) -> tuple[list[TaskError], list[str]]:
+    """Return the `errors` and `worker_ids` of a result. `has_current` adds the worker of a run that has not failed."""
+    errors = [TaskError(exception_class_path=a.error_class, traceback=a.traceback) for a in attempts]
+    if row.state == State.CANCELED:
+        append_canceled_error(errors)
+    worker_ids = [str(a.worker_id) for a in attempts]
+    if has_current and row.worker_id:
+        worker_ids.append(str(row.worker_id))
+    return errors, worker_ids
 
 
 def to_django_datetime(value: datetime | None, alias: str) -> datetime | None:

@@ -10,15 +10,17 @@ from dataclasses import fields
 from functools import partial
 from logging import DEBUG
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeGuard
 
 from django.db import OperationalError, connections
 
 from django_dhara.compat import DjangoTask, task_enqueued
+from django_dhara.conf import Options
 from django_dhara.database import notify, sql
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.objects import list_objects
+from django_dhara.encoding.payload import Encoded
 from django_dhara.encoding.rare_options import with_rules
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
@@ -44,12 +46,37 @@ def enqueue_plain(
 ) -> TaskResult | None:
     """Enqueue a call through the fast path. Returns None, without doing anything, if the call does not qualify."""
     options = backend.settings
-    if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay or task.keep is not None:
-        return None
-    if task.metadata is not None or options.hooks or tracing.tracer is not None:  # hooks and tracers add metadata
+    if not _has_plain_options(task, options):
         return None
     backend.validate_task(task)
     bind_arguments(task, args, kwargs)
+    encoded = _encode_if_plain(backend, task, args, kwargs)
+    if encoded is None:
+        return None
+    id_, connection = new_task_id(backend.alias), connections[options.database]
+    values = _column_values(backend, task, id_, encoded)
+    warn_if_other_transaction(connection)
+    try:
+        [[now]] = sql.run(connection, INSERT_PLAIN, values, prepare=options.prepared_enqueues)
+    except OperationalError:
+        with explain_isolation_errors():
+            raise
+    result = new_task_result(task, id_, now, encoded, backend.alias)
+    if has_active_receivers(task_enqueued, DEBUG):
+        send_signal(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, 1, partial(_after_commit, backend, values["function"], result))
+    return result
+
+
+def _has_plain_options(task: DjangoTask, options: Options) -> TypeGuard[Task]:
+    if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay or task.keep is not None:
+        return False
+    return task.metadata is None and not options.hooks and tracing.tracer is None  # hooks and tracers add metadata
+
+
+def _encode_if_plain(backend: Backend, task: Task, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Encoded | None:
+    """Encode the arguments. Returns None if they need more than the fast path stores."""
+    options = backend.settings
     try:
         encoded = encode_call(
             task,
@@ -65,31 +92,24 @@ def enqueue_plain(
         if list_objects(encoded):  # they are listed in the metadata
             return None
         check_instances(encoded.types, backend.alias)
-    id_, function, connection = new_task_id(backend.alias), task.module_path, connections[options.database]
+    return encoded
+
+
+def _column_values(backend: Backend, task: Task, id_: str, encoded: Encoded) -> dict[str, Any]:
+    options = backend.settings
     rules = options.rules
-    values = {
+    return {
         "id": id_,
         "backend": backend.alias,
         "parent": current_task.get(),
-        "function": function,
+        "function": task.module_path,
         "queue": task.queue_name,
         "priority": int(task.priority),
         "payload": encoded.text,
         "max_attempts": get_max_attempts(task, options),
         "timeout": task.timeout,
-        "metadata": plain_metadata(task.func, task.takes_context, rules) if args else with_rules(None, rules),
+        "metadata": plain_metadata(task.func, task.takes_context, rules) if encoded.args else with_rules(None, rules),
     }
-    warn_if_other_transaction(connection)
-    try:
-        [[now]] = sql.run(connection, INSERT_PLAIN, values, prepare=options.prepared_enqueues)
-    except OperationalError:
-        with explain_isolation_errors():
-            raise
-    result = new_task_result(task, id_, now, encoded, backend.alias)
-    if has_active_receivers(task_enqueued, DEBUG):
-        send_signal(task_enqueued, type(backend), task_result=result)
-    on_commit(connection, 1, partial(_after_commit, backend, function, result))
-    return result
 
 
 def _after_commit(backend: Backend, function: str, result: TaskResult, is_alone: bool) -> None:
