@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from django_dhara.durations import jitter, to_seconds, to_timedelta
-from django_dhara.tasks.backoff import MAX_DELAY, Backoff, Constant
+from django_dhara.tasks.backoff import MAX_DELAY, Backoff
+from django_dhara.tasks.backoff import Constant as Constant  # noqa: PLC0414 - imported from here
 from django_dhara.tasks.results import TaskResult
 
 __all__ = ["MAX_DELAY", "NEVER", "Backoff", "by_exception", "constant", "delay_from", "exponential", "full_jitter"]

@@ -102,7 +102,7 @@ class Recurrence:
 
 
 # The pickle of a task names this class by its module, and the previous release must be able to read it.
-Recurrence.__module__ = "django_dhara.schedules.options"
+Recurrence.__module__ = "django_dhara.recurrence"
 
 #: The ways to specify when a schedule is due. A string is short for `cron(string)`, and a duration is short for
 #: `every(duration)`.

@@ -104,4 +104,4 @@ class Unique(UniqueOption):
 
 
 # The pickle of a task names this class by its module, and the previous release must be able to read it.
-Unique.__module__ = "django_dhara.unique.options"
+Unique.__module__ = "django_dhara.unique"

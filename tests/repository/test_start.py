@@ -18,9 +18,9 @@ AT_START = {
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores defaults options project routes shards",
-    "database": "blocking direct failover link_sql locking notify ownership prepared session sql views",
+    "database": "blocking direct link_sql locking notify ownership prepared sql views",
     "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
-    "flows": "groups inputs links operations tally",
+    "flows": "groups inputs operations tally",
     "mail": "checks options",
     "migrations": "",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
