@@ -10,7 +10,6 @@ from textwrap import indent
 from traceback import extract_tb, walk_tb
 from types import TracebackType
 
-import django_dhara
 from django_dhara._moved import released_name
 from django_dhara.encoding.jsonb import storable
 from django_dhara.states import Error
@@ -34,7 +33,7 @@ TRACEBACK = "Traceback (most recent call last):\n"
 MAX_CLASS_PATH = 255
 
 #: Path prefixes of code that does not belong to the project: the standard library, frozen modules, and this package.
-_LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname(django_dhara.__file__) + os.sep)
+_LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname(os.path.dirname(__file__)) + os.sep)
 
 # Reads the name of a class without going through its metaclass, whose own `__name__` could raise an exception.
 _class_name = type.__dict__["__name__"].__get__
