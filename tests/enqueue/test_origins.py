@@ -365,6 +365,7 @@ NO_ORIGINS = (
     "tasks/rows",
     "tasks/celery_hints",
     "tasks/after",
+    "tasks/backends",
     "tasks/__init__",
     "lifecycle/__init__",
     "testing/limits",
