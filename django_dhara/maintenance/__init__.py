@@ -1,10 +1,11 @@
 """Periodic services. Workers run them between claims, and `dhara_reaper` runs the reaper in a process of its own.
 
-    services.py   the interface of a service
-    reaper.py     rescues the tasks of lost workers
-    scheduler.py  enqueues the tasks of schedules
-    pruner.py     deletes old tasks and records
-    retention.py  plans the pruner's scans, and erases tasks
+    services.py      runs services in a process that has no worker
+    reaper.py        rescues the tasks of lost workers
+    scheduler.py     enqueues the tasks of schedules
+    pruner.py        deletes old tasks and records
+    retention.py     plans the pruner's scans, and erases tasks
+    memory_limit.py  drains a worker that uses too much memory
 
 Any number of processes may run them at once: each statement locks the rows that it processes and skips rows that are
 already locked.

@@ -1,42 +1,21 @@
-"""The interface of a service, and a loop for a process that runs only services."""
+"""The loop of a process that runs only services."""
 
 from __future__ import annotations
 
 from time import monotonic
-from typing import Protocol
 
 import psycopg
 
 from django_dhara.conf import Options
 from django_dhara.database.environment import EnvironmentGuard
 from django_dhara.database.session import Busy, Disconnected, Session, one_line
-from django_dhara.database.sql import Execute, is_not_migrated
+from django_dhara.database.sql import is_not_migrated
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.control.waker import Waker
+from django_dhara.worker.service import Service
 
 #: The pause after a database error.
 RETRY_SECONDS = 1.0
-
-
-class Service(Protocol):
-    """Maintenance that a process runs periodically."""
-
-    #: When to call `tick` next, by the monotonic clock. Only the service changes this.
-    due_at: float
-    #: Whether the service has upcoming work that a `--burst` worker must wait for before it exits.
-    is_waiting: bool
-
-    def tick(self, execute: Execute) -> None:
-        """Do one step of the work and set `due_at`. Database errors are raised to the caller."""
-
-    def on_shortage(self) -> None:
-        """Called when the server refuses a statement for lack of disk space, memory or connections.
-
-        Other processes are probably affected too.
-        """
-
-    def finish(self, execute: Execute) -> None:
-        """Called before the process ends. Database errors are raised to the caller."""
 
 
 def run_services(services: list[Service], options: Options, name: str) -> int:

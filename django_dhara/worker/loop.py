@@ -48,6 +48,7 @@ from django_dhara.worker.control.summary import Summary, WorkerState
 from django_dhara.worker.control.waker import NEVER, NOW, Waker
 from django_dhara.worker.lease.leases import Leases
 from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.service import Service
 from django_dhara.worker.settle.held_tasks import Releaser
 from django_dhara.worker.settle.reports import Reports
 from django_dhara.worker.settle.settle_thread import SettleThread
@@ -55,7 +56,6 @@ from django_dhara.worker.settling import Settler
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
-    from django_dhara.maintenance.services import Service
 
 #: How often to check for timeouts, a blocked event loop, and tasks that have waited too long to start.
 CHECK_SECONDS = 0.1

@@ -11,8 +11,8 @@ from psycopg import errors
 
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
-from django_dhara.health.memory_limits import MemoryLimit
 from django_dhara.lifecycle import QueueSelection, SettleResult
+from django_dhara.maintenance.memory_limit import MemoryLimit
 from django_dhara.states import Completed, State
 from django_dhara.worker import Worker, loop
 from tests.support.runs import a_run

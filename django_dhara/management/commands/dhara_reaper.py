@@ -11,9 +11,10 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import environment, sql
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.maintenance.reaper import Reaper
-from django_dhara.maintenance.services import Service, run_services
+from django_dhara.maintenance.services import run_services
 from django_dhara.management import flags
 from django_dhara.run import announcements
+from django_dhara.worker.service import Service
 
 
 class Command(flags.Command):

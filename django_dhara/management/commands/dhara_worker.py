@@ -20,8 +20,8 @@ from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options, capacity
 from django_dhara.health.heartbeat_file import HeartbeatFile
-from django_dhara.health.memory_limits import MemoryLimit
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.maintenance.memory_limit import MemoryLimit
 from django_dhara.maintenance.pruner import Pruner
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.maintenance.retention import Eraser

@@ -124,7 +124,7 @@ def _messages_wake_no_task():
 
 @plant("full workers do not drain", "memory")
 def _full_workers_do_not_drain():
-    limit = _module("health.memory_limits").MemoryLimit
+    limit = _module("maintenance.memory_limit").MemoryLimit
     tick = limit.tick
 
     def exits_at_once(self, execute):
