@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 from uuid import UUID
 
 from django.db import connections
@@ -26,19 +26,76 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import commits, sql
 from django_dhara.database.sql import Execute
 from django_dhara.errors import LeaseLost
+from django_dhara.logs.current import WarnedRun
 from django_dhara.logs.warn import warn
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Run
+    from django_dhara.lifecycle import Claim
+
+
+class SavingRun(WarnedRun, Protocol):
+    """A run that saves checkpoints."""
+
+    @property
+    def lost(self) -> bool:
+        """Whether the run has lost its lease."""
+
+    def store_checkpoint(self, text: str) -> None:
+        """Store a checkpoint outside of the function's transactions, and block until it is stored."""
+
+
+class Checkpoints:
+    """The checkpoints of one run. Create this object just before the first one is saved.
+
+    It does not keep the run, because a reference cycle would keep the run's arguments in memory.
+    """
+
+    def __init__(self, claim: Claim, worker: UUID, backend: type, database: str, *, is_atomic: bool) -> None:
+        self.worker, self.backend, self.database, self.is_atomic = worker, backend, database, is_atomic
+        #: The checkpoint that the run started from, and the last one that it saved. The latter may not be stored yet.
+        self.resumed_at = self.last_saved = claim.checkpoint
+
+    def save(self, run: SavingRun, text: str) -> None:
+        """Store a checkpoint immediately or, if this thread has open transactions, when they commit.
+
+        Raises:
+            LeaseLost: the run has lost its lease.
+        """
+        self.last_saved = text
+        pending_connections = [
+            conn
+            for conn in _connections_in_transaction()
+            if conn.alias == self.database or not _has_no_writes(conn) or _is_aborted(conn)
+        ]
+        if not pending_connections:
+            run.store_checkpoint(text)
+            return
+        if run.lost:
+            raise lease_lost_error(run)
+        checkpoint = _Checkpoint(self, run, text, list(pending_connections))
+        for connection in pending_connections:
+            _store_on_commit(checkpoint, connection)
+
+    def warn_if_all_rolled_back(self, run: SavingRun) -> None:
+        """Warn if a function snoozes after all of its new checkpoints were rolled back.
+
+        Snoozing does not use up an attempt, so such a task could repeat the same work forever.
+        """
+        if self.last_saved != self.resumed_at and get_current_checkpoint(run) == self.resumed_at:
+            claim = run.claim
+            log_lines.CHECKPOINTS_LOST.log_throttled(claim.function, function=claim.function, task_id=claim.id)
+            message = "The task repeats its work. Save each checkpoint in a transaction that commits before the snooze."
+            warn(WarningKind.CHECKPOINTS_LOST, message, run)
 
 
 @dataclass(slots=True, eq=False)
 class _Checkpoint:
     """An unsaved checkpoint, and the connections that must commit before it can be stored."""
 
-    run: Run
+    owner: Checkpoints
+    run: SavingRun
     text: str
     waits_for: list[Any]
 
@@ -64,34 +121,10 @@ class _Callback:
     def __call__(self) -> None:
         self.checkpoint.waits_for.remove(self.connection)
         if not self.checkpoint.waits_for:
-            _store(self.checkpoint.run, self.checkpoint.text)
+            self.checkpoint.run.store_checkpoint(self.checkpoint.text)
 
 
-def save(run: Run, text: str) -> None:
-    """Store a checkpoint immediately or, if this thread has open transactions, when they commit.
-
-    Raises:
-        LeaseLost: the run has lost its lease.
-    """
-    if run.last_saved is None:
-        run.resumed_at = run.claim.checkpoint
-    run.last_saved = text
-    pending_connections = [
-        conn
-        for conn in _connections_in_transaction()
-        if conn.alias == run.options.database or not _has_no_writes(conn) or _is_aborted(conn)
-    ]
-    if not pending_connections:
-        _store(run, text)
-        return
-    if run.lost:
-        raise lease_lost_error(run)
-    checkpoint = _Checkpoint(run, text, list(pending_connections))
-    for connection in pending_connections:
-        _store_on_commit(checkpoint, connection)
-
-
-def get_current_checkpoint(run: Run) -> str | None:
+def get_current_checkpoint(run: SavingRun) -> str | None:
     """Return the newest checkpoint that was not rolled back, including any that this thread has not committed yet."""
     for connection in _connections_in_transaction():
         if (callback := _newest_callback(connection)) and callback.checkpoint.run is run:
@@ -99,25 +132,8 @@ def get_current_checkpoint(run: Run) -> str | None:
     return run.claim.checkpoint
 
 
-def warn_if_all_rolled_back(run: Run) -> None:
-    """Warn if a function snoozes after all of its new checkpoints were rolled back.
-
-    Snoozing does not use up an attempt, so such a task could repeat the same work forever.
-    """
-    if run.last_saved not in (None, run.resumed_at) and get_current_checkpoint(run) == run.resumed_at:
-        log_lines.CHECKPOINTS_LOST.log_throttled(run.claim.function, function=run.claim.function, task_id=run.claim.id)
-        message = "The task repeats its work. Save each checkpoint in a transaction that commits before the snooze."
-        warn(WarningKind.CHECKPOINTS_LOST, message, run)
-
-
-def lease_lost_error(run: Run) -> LeaseLost:
+def lease_lost_error(run: SavingRun) -> LeaseLost:
     return LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
-
-
-def _store(run: Run, text: str) -> None:
-    if run.settled is None:  # a settled task has completed, so no later run needs the checkpoint
-        run.reporter.checkpoint(run, text)
-    run.claim.checkpoint = text
 
 
 def _connections_in_transaction() -> list[Any]:
@@ -222,16 +238,16 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     Raises:
         LeaseLost: the run has lost its lease. The transaction is rolled back.
     """
-    run, execute = checkpoint.run, sql.on(connection.alias)
-    is_queue_database = connection.alias == run.options.database and issubclass(run.backend, DharaBackend)
+    owner, run, execute = checkpoint.owner, checkpoint.run, sql.on(connection.alias)
+    is_queue_database = connection.alias == owner.database and issubclass(owner.backend, DharaBackend)
     if not is_queue_database or checkpoint.waits_for != [connection]:
         return False
     with commits.rollback_on_error(connection):
         # An atomic run has just updated its task in this transaction, so it is known to be able to write the
         # checkpoint.
-        if not (run.is_atomic or can_write_checkpoint(execute)):
+        if not (owner.is_atomic or can_write_checkpoint(execute)):
             return False
-        if run.lost or not write_checkpoint(execute, run.worker, *run.key, checkpoint.text):
+        if run.lost or not write_checkpoint(execute, owner.worker, run.claim.id, run.claim.lease, checkpoint.text):
             raise lease_lost_error(run)
     return True
 

@@ -11,7 +11,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django_dhara.compat import BaseTaskBackend, DjangoTask, task_backends
 from django_dhara.conf import shards as shard_options
 from django_dhara.database.blocking import blocking, explain
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from django_dhara.tasks import Call, Task, routing
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.calls import enqueue_many

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 from weakref import ReferenceType
 
@@ -21,9 +21,6 @@ from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_dhara.states import EXPECTED
-
-if TYPE_CHECKING:
-    from django_dhara.run.state import Run
 
 #: Sent when the transaction that enqueued a task has committed. Django's `task_enqueued` is sent before the commit.
 #: Arguments: `task_result`.
@@ -147,8 +144,8 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 
 #: The task whose function is running in this context. It becomes the parent of the tasks that the function enqueues.
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
-#: The current run of `current_task`.
-current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
+#: The alias of the backend that stores the running task.
+current_alias: ContextVar[str] = ContextVar("dhara_current_alias", default="")
 #: This event is set in worker processes, which replace repeated log records with a summary each minute. Other processes
 #: log every record.
 summaries_enabled = threading.Event()

@@ -13,7 +13,7 @@ from django_dhara.commands.arguments import Declaration
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.compat import InvalidTask, TaskResult, get_annotations
 from django_dhara.errors import add_note
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from django_dhara.tasks import Call, Task, registry, task
 from django_dhara.tasks.arguments import value_checks
 from django_dhara.tasks.static_types import TaskOptions

@@ -17,9 +17,9 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TextIO
 
+from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import scrubbing
 from django_dhara.logs.capture import OutputCapture, is_handling_record
-from django_dhara.signals import current_run
 
 _redirected: ContextVar[dict[str, TextIO] | None] = ContextVar("dhara_command_streams", default=None)
 _installation = Lock()

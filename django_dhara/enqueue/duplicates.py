@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from django_dhara.conf import Options
 from django_dhara.errors import KeyCanceled
+from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.resolve import BY_HAND
-from django_dhara.signals import current_run
 from django_dhara.states import NOT_NEEDED, REVIVABLE, State
 from django_dhara.tasks import registry, scopes
 from django_dhara.tasks.celery_hints import has_celery_id

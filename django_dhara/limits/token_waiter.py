@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from django_dhara.database.sql import Execute
 from django_dhara.durations import jitter
+from django_dhara.lifecycle.current import current_run
 from django_dhara.limits.capacity import KEPT_UNTIL, TOKENS, Capacities
-from django_dhara.signals import current_run
 
 #: A waiter may reserve a token that is due within `AHEAD_SECONDS` or is among the next `AHEAD_TOKENS`. Each attempt
 #: multiplies this bound by a random factor between 1 and 2. With a fixed bound, the callers that were just served would

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 from uuid import UUID
+from weakref import WeakSet
 
 import psycopg
 
@@ -23,11 +24,12 @@ from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.logs import store
 from django_dhara.logs.lines import Line, LogBuffer
 from django_dhara.logs.warning_store import WarningWriter
-from django_dhara.states import Completed, HandedBack, Snoozed
+from django_dhara.states import Completed, HandedBack, Outcome, Snoozed
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Run
+    from django_dhara.conf import Options
+    from django_dhara.lifecycle import Claim
 
 #: How often to check for logs that are due, and how long to wait after a write has failed.
 CHECK_SECONDS, RETRY_SECONDS = 0.1, 2.0
@@ -42,11 +44,30 @@ MAX_BATCH_SIZE, MAX_BATCH_RUNS = 500_000, 500
 MAX_BACKLOG_SIZE = 16_000_000
 
 
-@dataclass(slots=True)
-class _Written:
-    """How many lines of a running function's log have been written, and when the log may be written again."""
+class LoggedRun(Protocol):
+    """The values of a run that decide whether its log is kept, and whether the log is complete."""
 
-    total: int = 0
+    @property
+    def claim(self) -> Claim: ...
+    @property
+    def options(self) -> Options: ...
+    @property
+    def outcome(self) -> Outcome | None: ...
+    @property
+    def seconds(self) -> float | None: ...
+    @property
+    def abandoned(self) -> bool: ...
+    @property
+    def lost(self) -> bool: ...
+
+
+@dataclass(slots=True)
+class _OpenLog:
+    """The log of a running function."""
+
+    lines: LogBuffer
+    #: How many lines have been written, and when the log may be written again.
+    written: int = 0
     due_at: float = 0.0
 
 
@@ -54,20 +75,22 @@ class LogWriter:
     """The logs that have not been written completely. Any thread may call `add()`; the control loop does the rest."""
 
     def __init__(self) -> None:
-        self._running: dict[Run, _Written] = {}
+        self._running: dict[LoggedRun, _OpenLog] = {}
+        #: The runs whose logs are complete. A late line must not start a new log, which would replace the stored one.
+        self._closed: WeakSet[LoggedRun] = WeakSet()
         self._ended: deque[store.Entry] = deque()
         self._backlog_size = 0
         self.warnings = WarningWriter()
         self._lock = threading.RLock()
         self._collect_at = self._write_at = 0.0
 
-    def add(self, run: Run, line: Line) -> None:
-        if run.log is None:
+    def add(self, run: LoggedRun, line: Line) -> None:
+        if (log := self._running.get(run)) is None:
             with self._lock:
-                if run.log is None:
-                    run.log = LogBuffer(run.options.max_log_bytes)
-                    self._running[run] = _Written()
-        run.log.add(line)
+                if run in self._closed:
+                    return
+                log = self._running.setdefault(run, _OpenLog(LogBuffer(run.options.max_log_bytes)))
+        log.lines.add(line)
 
     @property
     def due_at(self) -> float:
@@ -82,10 +105,11 @@ class LogWriter:
             if run.outcome is not None:
                 self._close(run)
 
-    def _close(self, run: Run) -> None:
-        was_written = self._running.pop(run).total > 0
-        if was_written or _should_keep(run):
-            self._ended.append(_to_entry(run, is_complete=True))
+    def _close(self, run: LoggedRun) -> None:
+        self._closed.add(run)
+        log = self._running.pop(run)
+        if log.written or _should_keep(run):
+            self._ended.append(_to_entry(run, log.lines, is_complete=True))
             self._backlog_size += len(self._ended[-1].lines)
         while self._backlog_size > MAX_BACKLOG_SIZE:
             self._forget_ended(1)
@@ -119,7 +143,7 @@ class LogWriter:
     def _write_batch(self, execute: Execute, worker: UUID, now: float) -> bool:
         """Write the logs of ended runs, followed by those of running functions. Return whether more may be due."""
         ended: list[store.Entry] = []
-        live: dict[Run, store.Entry] = {}
+        live: dict[LoggedRun, store.Entry] = {}
         size = 0
         for entry in islice(self._ended, MAX_BATCH_RUNS):
             if size < MAX_BATCH_SIZE:
@@ -127,7 +151,7 @@ class LogWriter:
                 size += len(entry.lines)
         for run in self._due_runs(now):
             if size < MAX_BATCH_SIZE:
-                live[run] = _to_entry(run, is_complete=False)
+                live[run] = _to_entry(run, self._running[run].lines, is_complete=False)
                 size += len(live[run].lines)
         if ended or live:
             _store(execute, worker, [*ended, *live.values()])
@@ -135,33 +159,34 @@ class LogWriter:
         for run, entry in live.items():
             fullness = min(len(entry.lines) / run.options.max_log_bytes, 1.0)
             pause = MIN_LIVE_SECONDS + (MAX_LIVE_SECONDS - MIN_LIVE_SECONDS) * fullness
-            self._running[run] = _Written(entry.total, now + pause)
+            self._running[run].written, self._running[run].due_at = entry.total, now + pause
         return size >= MAX_BATCH_SIZE or len(ended) == MAX_BATCH_RUNS
 
-    def _due_runs(self, now: float) -> list[Run]:
+    def _due_runs(self, now: float) -> list[LoggedRun]:
         """Return the running functions whose logs are due, starting with the log that has waited the longest."""
         due_runs = [
             run
-            for run, written in self._running.copy().items()
-            if written.due_at <= now and run.log and run.log.total > written.total and _should_keep(run)
+            for run, log in self._running.copy().items()
+            if log.due_at <= now and log.lines.total > log.written and _should_keep(run)
         ]
         return sorted(due_runs, key=lambda run: self._running[run].due_at)
 
 
-def _should_keep(run: Run) -> bool:
+def _should_keep(run: LoggedRun) -> bool:
     is_long = (run.seconds or 0.0) >= run.options.long_run_seconds
     return is_long or run.options.keep_logs == "always" or _has_failed(run)
 
 
-def _has_failed(run: Run) -> bool:
+def _has_failed(run: LoggedRun) -> bool:
     is_successful = run.outcome is None or isinstance(run.outcome, (Completed, Snoozed, HandedBack))
     return run.abandoned or run.lost or not is_successful
 
 
-def _to_entry(run: Run, *, is_complete: bool) -> store.Entry:
-    assert run.log is not None
+def _to_entry(run: LoggedRun, lines: LogBuffer, *, is_complete: bool) -> store.Entry:
     claim = run.claim
-    return store.Entry(*run.key, claim.attempt, claim.attempted_at, is_complete, _has_failed(run), *run.log.snapshot())
+    return store.Entry(
+        claim.id, claim.lease, claim.attempt, claim.attempted_at, is_complete, _has_failed(run), *lines.snapshot()
+    )
 
 
 def _store(execute: Execute, worker: UUID, entries: list[store.Entry]) -> None:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, cast
 from django_dhara.compat import task_backends
 from django_dhara.encoding import private
 from django_dhara.errors import Cancel, Discard
+from django_dhara.lifecycle.current import current_run
 from django_dhara.mail import delivery, options
 from django_dhara.retry import exponential
 from django_dhara.run.announcements import clear_locals
 from django_dhara.run.context import Context
-from django_dhara.signals import current_run
 from django_dhara.tasks import Task, registry, task
 
 if TYPE_CHECKING:

@@ -5,6 +5,7 @@ One run:
     execution.py         finds the function, calls it, and builds the outcome
     state.py             `Run`, and its reasons to stop
     context.py           the context that a function receives
+    stored_steps.py      gives a run its steps
     unstarted.py         detects a call that has not run the function's body
     backoff.py           the delay before a retry; deadlines.py says when it would be too late
     interrupts.py        raises soft timeouts and cancellations in a function; greenlets.py helps it

@@ -33,7 +33,6 @@ from django_dhara.conf import Options
 from django_dhara.database import failover
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.lifecycle import Claim
-from django_dhara.logs import warn
 from django_dhara.logs.lines import Line
 from django_dhara.run import announcements, execution, interpreters, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
@@ -358,7 +357,7 @@ class ChildProcess:
         elif kind == "log" and values[:2] == (run.claim.id.int, run.claim.lease):  # an earlier run's thread may log too
             run.reporter.log(run, Line(*values[2:]))
         elif kind == "warning" and values[0] == run.key:
-            warn.report(run, values[1])
+            run.add_warning(values[1])
         elif kind == "stack":
             self._on_stack(*values)
         elif kind == "checkpoint":

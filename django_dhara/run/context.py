@@ -20,6 +20,7 @@ from django_dhara.encoding.calls import encode_checkpoint, restore_call_if_possi
 from django_dhara.errors import TaskCanceled
 from django_dhara.results import to_django_datetime
 from django_dhara.run import cutoff, interrupts
+from django_dhara.run.stored_steps import steps_of
 from django_dhara.run.subtasks import add_subtasks
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
@@ -30,8 +31,11 @@ from django_dhara.tasks.routing import route
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from django_dhara.run.state import Run
     from django_dhara.steps.records import Attempt
+    from django_dhara.steps.running.steps import Steps
 
 
 class Context(TaskContext, StepMethods):
@@ -48,6 +52,18 @@ class Context(TaskContext, StepMethods):
     def __init__(self, run: Run) -> None:
         super().__init__(task_result=build_run_result(run, State.RUNNING))
         object.__setattr__(self, "_run", run)
+
+    @property
+    def _steps(self) -> Steps:
+        return self._run.steps or steps_of(self._run)
+
+    @property
+    def _task_id(self) -> UUID:
+        return self._run.claim.id
+
+    @property
+    def _sync_context(self) -> Any:
+        return self._run.sync_context
 
     @property
     def attempt(self) -> int:
@@ -158,10 +174,8 @@ class Context(TaskContext, StepMethods):
         interrupts.raise_if_due()
 
     def _store_checkpoint(self, text: str) -> None:
-        from django_dhara import checkpoints
-
         cutoff.raise_if_cut_off()  # the work before this checkpoint may have been refused
-        checkpoints.save(self._run, text)
+        self._run.save_checkpoint(text)
 
     async def asave_checkpoint(self, value: Any) -> None:
         """Asynchronous version of `save_checkpoint()`."""
@@ -177,8 +191,7 @@ class Context(TaskContext, StepMethods):
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
         """
         text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
-        self._run.last_progress = text
-        self._run.reporter.progress(self._run, text)
+        self._run.report_progress(text)
         interrupts.raise_if_due()
 
     @blocking("aadd")

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 
-from django_dhara import checkpoints, hooks, lifecycle
+from django_dhara import hooks, lifecycle
 from django_dhara.compat import task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import direct, probe, sql
@@ -51,8 +51,10 @@ from django_dhara.errors import (
 )
 from django_dhara.flows import inputs
 from django_dhara.lifecycle import Ending
+from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
+from django_dhara.logs.current import captured_run
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.logs.warn import warn
 from django_dhara.results import has_typed_value
@@ -61,7 +63,8 @@ from django_dhara.run.announcements import clear_locals
 from django_dhara.run.context import Context, build_run_result
 from django_dhara.run.forks import forks
 from django_dhara.run.state import Run
-from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
+from django_dhara.run.stored_steps import may_have_skipped_steps, steps_of
+from django_dhara.signals import calls_user_code, current_alias, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
     EXPECTED,
     EXPIRED,
@@ -79,7 +82,6 @@ from django_dhara.states import (
     TimedOut,
 )
 from django_dhara.steps import path
-from django_dhara.steps.running.step_methods import may_have_skipped_steps, note_caught_cancellation, steps_of
 from django_dhara.tasks import Task, positions, registry
 from django_dhara.telemetry import log_lines, tracing
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -282,7 +284,7 @@ async def _aexecute(run: Run) -> Outcome:
             if run.types:
                 await sync_to_async(_restore_arguments)(run)
             value = await _acall(run)
-            note_caught_cancellation(run)
+            run.note_caught_cancellation()
             run.raise_if_cancel_seen()
         await _aclose_steps(run)
     except BaseException as error:
@@ -390,7 +392,9 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
 def _send_task_started(run: Run) -> None:
     """Send `task_started`. Call this outside an atomic run's transaction, so that a failing receiver can't abort it."""
     current_task.set(run.claim.id)
+    current_alias.set(run.alias)
     current_run.set(run)
+    captured_run.set(run)
     if (takes_context := bool(run.task and run.task.takes_context)) is not keeps_order.get():
         keeps_order.set(takes_context)
     try:
@@ -434,7 +438,7 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, MemoryError):
         clear_locals(error)  # they hold the memory that the rest of this process needs
     if isinstance(error, Snooze):
-        checkpoints.warn_if_all_rolled_back(run)
+        run.warn_of_lost_checkpoints()
         return Snoozed(backoff.get_requested_delay(error))
     if (isinstance(error, CancelledError) and run.abandoned) or (run.stopping and _is_stopped_program(error)):
         return interrupt(run)

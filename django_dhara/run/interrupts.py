@@ -53,6 +53,8 @@ _UNINTERRUPTIBLE = (
 #: `SoftTimeout` is not raised inside these Django functions, because they would swallow it or skip the remaining
 #: `on_commit` callbacks.
 _CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
+#: A log line passes through these on its way from the function to the `Reporter`.
+_LOG_PACKAGES = ("logging", "django_dhara.logs", "django_dhara.run.state")
 
 #: Raising `CancelledError` inside these packages would leave a query or a transaction unfinished.
 _DATABASE_PACKAGES = ("psycopg", "django.db.backends", "django.db.transaction")
@@ -105,7 +107,7 @@ def raise_after_logging() -> None:
     if not (_alarms and _is_due(thread := threading.get_ident())):
         return
     frames = (frame for frame, _ in walk_stack(sys._getframe(2)))  # noqa: SLF001
-    caller = next((frame for frame in frames if not _is_in_package(frame, "logging", "django_dhara.logs")), None)
+    caller = next((frame for frame in frames if not _is_in_package(frame, *_LOG_PACKAGES)), None)
     if _can_raise_in(caller) and _alarms.pop(thread, None) is not None:
         raise SoftTimeout
 

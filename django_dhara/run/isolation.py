@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import cache, partial, wraps
 from time import monotonic
-from typing import Any
+from typing import Any, cast
 
 from django.core.cache import caches
 from django.db import DataError, Error, IntegrityError, connections
@@ -37,12 +37,12 @@ from psycopg.pq import TransactionStatus
 
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, commits, failover, spare_connections
+from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.warn import warn
 from django_dhara.run import cutoff, interrupts
 from django_dhara.run.session_changes import SETS_ONLY_PATH, alters_session, text_of
 from django_dhara.run.state import Run
 from django_dhara.run.uncommitted import has_uncommitted_writes
-from django_dhara.signals import current_run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -123,7 +123,7 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
 
 def _warn_if_transaction_ended(connection: BaseDatabaseWrapper) -> None:
     """Django does not notice a COMMIT or ROLLBACK in raw SQL, and goes on in a new transaction."""
-    raw, run = _session(connection), current_run.get()
+    raw, run = _session(connection), cast("Run | None", current_run.get())
     if run and not run.cutoff and raw is not None and raw.pgconn.transaction_status == TransactionStatus.IDLE:
         function = run.claim.function
         log_lines.TRANSACTION_ENDED.log_throttled(function, function=function, database=connection.alias)

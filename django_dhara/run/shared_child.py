@@ -19,7 +19,6 @@ from types import TracebackType
 from typing import Any
 
 from django_dhara.errors import ChildDied, LeaseLost
-from django_dhara.logs import warn
 from django_dhara.logs.lines import Line
 from django_dhara.run import child_process, execution, isolation, process_executor, stacks
 from django_dhara.run.async_executor import BLOCKED_SECONDS
@@ -232,7 +231,7 @@ class _Session:
         elif kind == "log":
             run.reporter.log(run, Line(*values))
         elif kind == "warning":
-            warn.report(run, *values)
+            run.add_warning(*values)
         elif kind == "checkpoint":
             stacks.run_in_thread(partial(self._store_checkpoint, run, *values))
         elif kind == "stack":

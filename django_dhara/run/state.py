@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,18 +12,20 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 from uuid import UUID
 
+from django_dhara.checkpoints import Checkpoints
 from django_dhara.compat import DjangoTask, TaskResult
 from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import TaskCanceled
 from django_dhara.lifecycle import Claim
-from django_dhara.logs.lines import Line, LogBuffer
-from django_dhara.run import deadlines
+from django_dhara.logs.lines import Line
+from django_dhara.run import backoff, deadlines, interrupts
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
+from django_dhara.steps.running.host import StepSettings
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.celery_hints import is_celery_function
-from django_dhara.telemetry.task_warnings import TaskWarning
+from django_dhara.telemetry.task_warnings import TaskWarning, with_warning
 
 if TYPE_CHECKING:
     from django_dhara.run.cutoff import Usage
@@ -70,7 +73,7 @@ class Stop(StrEnum):
 _CANCELED, _ABANDONED = {Stop.CANCELED, Stop.LEASE_LOST}, {Stop.TIMED_OUT, Stop.INTERRUPTED}
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Run:
     """One run of a claimed task in this process. The control loop and the thread that calls the function share it."""
 
@@ -148,16 +151,12 @@ class Run:
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.
     seen: str = ""
-    #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`. The latter may not
-    #: have been stored yet.
-    resumed_at: str | None = None
-    last_saved: str | None = None
     #: The last value passed to `progress()`, as JSON text.
     last_progress: str | None = None
     #: The run's steps, once the function has asked for one.
     steps: Steps | None = None
-    #: The run's log, once the function has logged something.
-    log: LogBuffer | None = None
+    #: The run's checkpoints, once the function has saved one.
+    checkpoints: Checkpoints | None = None
     warnings: tuple[TaskWarning, ...] = field(default=(), kw_only=True)
     #: The hashes of the subtasks that earlier runs have added, once this run adds any.
     earlier_parts: set[str] | None = field(default=None, kw_only=True)
@@ -236,9 +235,66 @@ class Run:
         """Record that the function has been told to stop. If the reason is a cancellation, it knows of that now."""
         self.has_seen_cancel |= Stop.CANCELED in self.stop_reasons
 
+    def note_caught_cancellation(self) -> None:
+        """Call this when a coroutine has returned, which it may have done after catching a CancelledError."""
+        if self.stop_reasons and (task := asyncio.current_task()) and task.cancelling():
+            self.note_stop_seen()
+
     def raise_if_cancel_seen(self) -> None:
         """Call this when a function has returned. If it knew of the cancellation, its work may be incomplete."""
         if not self.has_seen_cancel or is_celery_function(self.task and self.task.func):
             return
         if self.rules.cancel_on_return:
             raise TaskCanceled("the function returned after it had seen that its task was canceled")
+
+    #: Raises SoftTimeout if this thread's deadline has passed.
+    raise_if_due = staticmethod(interrupts.raise_if_due)
+
+    def is_retried_after(self, error: BaseException) -> bool:
+        """Whether another attempt would follow if the function ended with this exception now."""
+        described = payload.describe_exception(error, max_bytes=self.options.max_traceback_bytes)
+        return not self.attempt.is_last and backoff.get_retry_delay(self, error, described) is not None
+
+    def step_settings(self) -> StepSettings:
+        return StepSettings(
+            task=self.task,
+            alias=self.alias,
+            options=self.options,
+            rules=self.rules,
+            is_atomic=self.is_atomic,
+            timeout=self.timeout,
+            soft_timeout=self.soft_timeout,
+            survives_loss=self.survives_loss,
+            outer_error=self.outer_error,
+        )
+
+    # ---------------------------------------------------------------------------------------------------------- reports
+
+    def report_progress(self, text: str) -> None:
+        self.last_progress = text
+        self.reporter.progress(self, text)
+
+    def add_line(self, line: Line) -> None:
+        self.reporter.log(self, line)
+
+    def add_warning(self, warning: TaskWarning) -> None:
+        """Have a new warning stored, without scrubbing it. This calls no user code, so the control loop may use it."""
+        if not any((each.kind, each.message) == (warning.kind, warning.message) for each in self.warnings):
+            self.warnings = with_warning(self.warnings, warning)
+            self.reporter.warn(self, warning)
+
+    def save_checkpoint(self, text: str) -> None:
+        """Store a checkpoint when this thread's open transactions commit, or at once if it has none."""
+        if self.checkpoints is None:
+            database, is_atomic = self.options.database, self.is_atomic
+            self.checkpoints = Checkpoints(self.claim, self.worker, self.backend, database, is_atomic=is_atomic)
+        self.checkpoints.save(self, text)
+
+    def store_checkpoint(self, text: str) -> None:
+        if self.settled is None:  # a settled task has completed, so no later run needs the checkpoint
+            self.reporter.checkpoint(self, text)
+        self.claim.checkpoint = text
+
+    def warn_of_lost_checkpoints(self) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.warn_if_all_rolled_back(self)

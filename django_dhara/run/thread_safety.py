@@ -7,7 +7,7 @@ import threading
 
 from django_dhara.conf import Options, capacity
 from django_dhara.errors import add_note, exception_chain
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from django_dhara.telemetry import log_lines
 
 #: Its current figure is global, so charts get mixed up without any error.

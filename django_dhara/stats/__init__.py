@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
     from django_dhara.stats.overview_data import Overview, overview
     from django_dhara.stats.problems import Facts, describe_range, find_attention_items
-    from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_run
+    from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_ending
     from django_dhara.stats.rollup import roll_up
 
 __all__ = [
@@ -94,7 +94,7 @@ __all__ = [
     "bucket",
     "count_recently_dead",
     "describe_range",
-    "events_for_run",
+    "events_for_ending",
     "find_attention_items",
     "find_snapshot_holders",
     "history",
@@ -120,7 +120,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
             "histogram": "BUCKETS bucket percentile upper_bound",
             "overview_data": "Overview overview",
             "problems": "Facts describe_range find_attention_items",
-            "record": "COUNTED Counts Event Recorder events_for_run",
+            "record": "COUNTED Counts Event Recorder events_for_ending",
             "rollup": "roll_up",
         },
     )

@@ -10,17 +10,14 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Ending
+from django_dhara.lifecycle import Claim, Ending
 from django_dhara.states import State
 from django_dhara.stats.histogram import bucket
 from django_dhara.telemetry import counters
-
-if TYPE_CHECKING:
-    from django_dhara.run.state import Run
 
 
 class Event(NamedTuple):
@@ -48,9 +45,9 @@ _COUNTED_AS = {
 }
 
 
-def events_for_run(run: Run, ending: Ending, state: State, backend: str) -> Iterator[Event]:
+def events_for_ending(claim: Claim, ending: Ending, state: State, backend: str) -> Iterator[Event]:
     """Return the events to add to the statistics once a run's outcome has been saved."""
-    claim, column = run.claim, _COUNTED_AS.get(ending.outcome.verb)
+    column = _COUNTED_AS.get(ending.outcome.verb)
     if state is State.COMPLETED:
         # This includes a run with `atomic=True` that committed just before its connection was lost.
         column = "completed"
@@ -130,10 +127,9 @@ class Recorder:
     def add(self, event: Event) -> None:
         self._counts[event.backend, event.queue, event.function].add(event)
 
-    def add_completed(self, run: Run, seconds: float | None) -> None:
+    def count_completed(self, backend: str, claim: Claim, seconds: float | None) -> None:
         """Count a successful run. This is faster than `add`, because it does not create an `Event`."""
-        claim = run.claim
-        self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
+        self._counts[backend, claim.queue, claim.function].count("completed", seconds, claim.waited)
 
     def flush(self, execute: Execute) -> None:
         """Add the unsaved counts, if there are any, to the rows for the current minute. This runs a single query."""

@@ -19,7 +19,7 @@ from django_dhara.conf.shards import all_shards, sharded_backends
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.typed import instance_database
 from django_dhara.errors import DharaError, PayloadError, ShardError
-from django_dhara.signals import current_run
+from django_dhara.signals import current_alias
 from django_dhara.tasks import shards
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.definition import Call, copy_task
@@ -235,8 +235,8 @@ def current_shard(alias: str) -> str:
 
 
 def _running_shard(alias: str) -> str:
-    run = current_run.get()
-    return run.alias if run and run.alias in shards.expand(alias) else ""
+    running_alias = current_alias.get()
+    return running_alias if running_alias and running_alias in shards.expand(alias) else ""
 
 
 def _shard_in_transaction(alias: str) -> str:

@@ -12,14 +12,12 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+from uuid import UUID
 
 from django_dhara.encoding.payload import OWN_KEYS, TRACE_KEY
 from django_dhara.states import Outcome
 from django_dhara.telemetry import log_lines
-
-if TYPE_CHECKING:
-    from django_dhara.run.state import Run
 
 #: The trace context that links a run to the code that enqueued it, as headers such as `traceparent`.
 Carrier = Mapping[str, str]
@@ -36,13 +34,39 @@ class Enqueuing(Protocol):
     def queue(self) -> str: ...
 
 
+class ClaimedTask(Protocol):
+    """A task that is about to run, with the attributes that a tracer needs."""
+
+    id: UUID
+    function: str
+    queue: str
+    metadata: str | None
+
+    @property
+    def attempt(self) -> int: ...
+
+
+class TracedRun(Protocol):
+    """A run, as a tracer or an error tracker sees it."""
+
+    alias: str
+    worker: UUID
+    #: The exception that the function has raised.
+    exception: BaseException | None
+    #: An isolator may leave its scope here, for the receivers of the run's signals.
+    error_scope: Any
+
+    @property
+    def claim(self) -> ClaimedTask: ...
+
+
 class Tracer(Protocol):
     """The interface for tracing tasks from the time they are enqueued until their run ends."""
 
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> AbstractContextManager[Carrier]:
         """Return a context manager that wraps enqueuing and yields the trace context to store with each task."""
 
-    def running(self, run: Run) -> AbstractContextManager[Callable[[Outcome], None]]:
+    def running(self, run: TracedRun) -> AbstractContextManager[Callable[[Outcome], None]]:
         """Return a context manager that wraps the run and yields a callback for reporting its outcome.
 
         It is entered on the thread, or in the asyncio task, that calls the function.
@@ -60,18 +84,18 @@ def use(new: Tracer | None) -> None:
 
 
 #: Wraps each run in a scope of its own, for an error tracker such as `contrib.sentry`.
-isolator: Callable[[Run], AbstractContextManager[object]] | None = None
-#: The `Run.error_scope` of the run for which a signal is currently being sent.
+isolator: Callable[[TracedRun], AbstractContextManager[object]] | None = None
+#: The `error_scope` of the run for which a signal is currently being sent.
 error_scope: ContextVar[Any] = ContextVar("dhara_error_scope", default=None)
 
 
-def isolate_with(new: Callable[[Run], AbstractContextManager[object]] | None) -> None:
+def isolate_with(new: Callable[[TracedRun], AbstractContextManager[object]] | None) -> None:
     global isolator
     isolator = new
 
 
 @contextmanager
-def trace_run(run: Run) -> Iterator[Callable[[Outcome], None]]:
+def trace_run(run: TracedRun) -> Iterator[Callable[[Outcome], None]]:
     """Wrap a run with the active isolator and tracer. Their exceptions are logged, and do not affect the run."""
     spans = ExitStack()
     _call_safely(lambda: isolator and spans.enter_context(isolator(run)))

@@ -40,8 +40,9 @@ from django_dhara.flows.link_tasks import CYCLE
 from django_dhara.flows.wait import Part
 from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
+from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.followers import follower_row
-from django_dhara.signals import current_run, send_signal, task_canceled, task_committed
+from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry, scopes

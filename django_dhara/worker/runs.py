@@ -319,7 +319,7 @@ class ClaimedRuns:
             executor = self.dispatcher.executor_of(run)
             log_lines.CLEANUP_CUT_SHORT.log(task_id=run.claim.id, function=run.claim.function)
             message = "The function's `finally` blocks may not have run."
-            warn.report(run, warn.new_warning(WarningKind.CLEANUP_UNFINISHED, message))
+            run.add_warning(warn.new_warning(WarningKind.CLEANUP_UNFINISHED, message))
             self._end(run, _interruption(run))
             executor.stop(run)
 

@@ -253,7 +253,7 @@ class Settler:
         for run, result in zip(runs, results, strict=False):
             if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.stop_reasons:
                 self._settled += 1
-                self._recorder.add_completed(run, self._runs.forget(run).seconds)
+                self._recorder.count_completed(run.alias, run.claim, self._runs.forget(run).seconds)
                 self._listener.settled(run.claim, State.COMPLETED)
             else:
                 self._on_result(run, result)
@@ -280,7 +280,7 @@ class Settler:
             warn_after_commit(run, ending.outcome)
             if error := getattr(ending.outcome, "error", None):
                 log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
-        for event in stats.events_for_run(run, ending, state, run.alias):
+        for event in stats.events_for_ending(run.claim, ending, state, run.alias):
             self._failed += event.what == "failed"
             self._recorder.add(event)
         if isinstance(ending.outcome, Lost):

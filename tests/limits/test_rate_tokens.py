@@ -14,9 +14,9 @@ from django.db import OperationalError, transaction
 
 from django_dhara import Rate, task
 from django_dhara.errors import SoftTimeout
+from django_dhara.lifecycle.current import current_run
 from django_dhara.limits import rate_tokens
 from django_dhara.models import LimitKey
-from django_dhara.signals import current_run
 from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
 

@@ -13,11 +13,12 @@ from django_dhara import task
 from django_dhara.access import logs, redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.commands.streams import Output, redirect
+from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import capture
+from django_dhara.logs.current import captured_run
 from django_dhara.models import RunLog, Task
 from django_dhara.results import describe_failure
 from django_dhara.run import execution
-from django_dhara.signals import current_run
 from django_dhara.testing import run_all
 from tests.app.listed_commands import rehearse
 from tests.support.admin import a_client, group_of, page_of
@@ -49,8 +50,9 @@ def forget_to_return(function, text):
 def stored():
     """Returns the messages that the current run would store."""
     capture.install()
-    token = current_run.set(run := a_run())
+    token, log_token = current_run.set(run := a_run()), captured_run.set(run)
     yield lambda: [call.args[1].message for call in run.reporter.log.mock_calls]
+    captured_run.reset(log_token)
     current_run.reset(token)
 
 

@@ -16,12 +16,13 @@ from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected
 from django_dhara.logs import capture, store, writer
+from django_dhara.logs.current import captured_run
+from django_dhara.logs.lines import Line
 from django_dhara.mail.tasks import send_email
 from django_dhara.maintenance import pruner
 from django_dhara.models import RunLog, Task
 from django_dhara.pruning import old_tasks, retention
 from django_dhara.run.state import Run
-from django_dhara.signals import current_run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
 from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
@@ -76,7 +77,7 @@ def worker():
 
 def within(run, function, *args):
     context = contextvars.copy_context()
-    context.run(current_run.set, run)
+    context.run(captured_run.set, run)
     context.run(function, *args)
 
 
@@ -106,7 +107,7 @@ def test_a_run_that_logs_nothing_has_no_buffer_and_causes_no_statement(worker):
     run = worker.start(keep_logs="always")
     run.outcome = FAILED
     worker.write()
-    assert (run.log, worker.statements, worker.reports.logs.due_at) == (None, [], inf)
+    assert (worker.statements, worker.reports.logs.due_at) == ([], inf)
 
 
 def test_the_setting_is_checked():
@@ -203,7 +204,17 @@ def test_a_line_after_the_end_of_the_run_is_ignored(worker):
     run = worker.start()
     run.outcome = FAILED
     within(run, say)
-    assert run.log is None
+    assert worker.reports.logs.due_at == inf
+
+
+def test_a_late_line_from_a_child_does_not_replace_the_stored_log(worker):
+    run = worker.start()
+    within(run, say)
+    run.outcome = FAILED
+    worker.write()
+    worker.reports.log(run, Line(0.0, "", "", "late"))
+    worker.write()
+    assert logged(run.claim) == {1: ["hello"]}
 
 
 def test_a_running_log_is_rewritten_only_if_it_has_new_lines(worker, monkeypatch):

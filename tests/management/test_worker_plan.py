@@ -11,10 +11,10 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 
 from django_dhara.conf import Options
+from django_dhara.lifecycle.current import current_run
 from django_dhara.management import burst_rounds, worker_plan
 from django_dhara.management.commands.dhara_worker import Command, _build_arguments
 from django_dhara.run import thread_safety
-from django_dhara.signals import current_run
 
 BACKEND = "django_dhara.backend.DharaBackend"
 

@@ -4,13 +4,13 @@ from math import inf
 from time import monotonic
 from types import SimpleNamespace
 from unittest import mock
-from unittest.mock import Mock
 
 import pytest
 from django.db import close_old_connections, transaction
 
 from django_dhara.database import spare_connections
 from django_dhara.run import isolation
+from tests.support.runs import a_run
 
 STATE = "SELECT pg_backend_pid(), coalesce(current_setting('app.tenant', true), '') || current_setting('search_path')"
 
@@ -109,8 +109,7 @@ def test_spares_do_not_pile_up_if_each_tenant_has_its_own_parameters(connection)
     [("BEGIN; SELECT 1; COMMIT", 1), ("ROLLBACK", 1), ("SAVEPOINT a; ROLLBACK TO a; SELECT 'COMMIT'", 0)],
 )
 def test_sql_that_ends_an_atomic_block_is_reported(connection, caplog, monkeypatch, statement, count):
-    # Only this module gets the fake run. If a worker has run in this process, its log handler needs a real one.
-    run = SimpleNamespace(claim=SimpleNamespace(function="shop.load"), cutoff=None, warnings=(), reporter=Mock())
+    run = a_run("shop.load")
     monkeypatch.setattr(isolation, "current_run", SimpleNamespace(get=lambda: run))
     with connection.cursor() as cursor:
         cursor.execute("BEGIN; SELECT 1; COMMIT")

@@ -621,7 +621,7 @@ def test_a_task_does_not_complete_if_a_soft_timeout_has_hidden_the_value_of_a_st
         return "booked"
 
     monkeypatch.setattr(
-        "django_dhara.steps.running.steps.raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None)))
+        "django_dhara.run.state.Run.raise_if_due", Mock(side_effect=chain([SoftTimeout()], repeat(None)))
     )
     assert (finish(body).return_value, effects) == ("booked", ["book"])
 

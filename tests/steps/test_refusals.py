@@ -194,7 +194,7 @@ def test_a_soft_timeout_after_a_step_is_stored_does_not_start_the_fallback(monke
         monkeypatch.undo()
         raise SoftTimeout
 
-    monkeypatch.setattr("django_dhara.steps.running.steps.raise_if_due", raise_once)
+    monkeypatch.setattr("django_dhara.run.state.Run.raise_if_due", staticmethod(raise_once))
     result = enqueue(pay_with_fallback)
     assert [run.outcome.verb for run in work()] == ["fail", "complete"]
     assert (outcome(result), notes()) == (None, ["card"])

@@ -19,10 +19,9 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AttributeValue
 
 from django_dhara import __version__
-from django_dhara.run.state import Run
 from django_dhara.states import Discarded, Failed, Outcome, TimedOut
 from django_dhara.telemetry import tracing
-from django_dhara.telemetry.tracing import Carrier, Enqueuing
+from django_dhara.telemetry.tracing import Carrier, Enqueuing, TracedRun
 
 SYSTEM = "django_dhara"
 _ATTRIBUTE_PREFIX = f"messaging.{SYSTEM}"
@@ -64,7 +63,7 @@ class OtelTracer:
                 raise  # the span records the exception when it ends
 
     @contextmanager
-    def running(self, run: Run) -> Iterator[Callable[[Outcome], None]]:
+    def running(self, run: TracedRun) -> Iterator[Callable[[Outcome], None]]:
         """Trace one run. Its span is the active span while the task's function runs."""
         claim = run.claim
         enqueue_context = propagate.extract(tracing.read_carrier(claim.metadata), context=Context())
@@ -95,7 +94,7 @@ def _base_attributes(operation: str, operation_type: str, backend: str) -> dict[
     }
 
 
-def _set_outcome(span: Span, run: Run, outcome: Outcome) -> None:
+def _set_outcome(span: Span, run: TracedRun, outcome: Outcome) -> None:
     span.set_attribute(f"{_ATTRIBUTE_PREFIX}.outcome", outcome.verb)
     if not isinstance(outcome, Failed | TimedOut | Discarded):
         return

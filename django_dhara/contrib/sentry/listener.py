@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import sentry_sdk
 from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
@@ -24,9 +24,6 @@ from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.encoding.typed import to_plain
 from django_dhara.telemetry import log_lines, tracing
-
-if TYPE_CHECKING:
-    from django_dhara.run.state import Run
 
 #: The `dispatch_uid` of the receivers, so that each is connected only once.
 _UID = "django_dhara.contrib.sentry"
@@ -47,7 +44,7 @@ _installed_processors: list[Any] = []
 
 
 @contextmanager
-def _isolate_run(run: Run) -> Iterator[None]:
+def _isolate_run(run: tracing.TracedRun) -> Iterator[None]:
     with isolate(run.claim.function, {"task id": str(run.claim.id), "attempt": run.claim.attempt}) as scope:
         yield
     if run.exception is not None:

@@ -46,7 +46,7 @@ def each(
     with steps.entered(StepKind.EACH, name) as record:
         if type(batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        path, database = steps.failures.path, steps.run.options.database if atomic else None
+        path, database = steps.failures.path, steps.settings.options.database if atomic else None
         position = json.loads(record.value or "{}") if record else {}
         is_compared = record and "query" in position and path.predates_correction(record)
         if record and is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
@@ -179,15 +179,14 @@ class _Pager:
         self._failed_key: Any = None
 
     def run(self, batch_size: int) -> int:
-        size, run = batch_size, self._steps.run
+        size = batch_size
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
             page = partial(self._process_page, size)
             record = self._steps.atomically(self._record.name, page) if self._is_atomic else page()
             self._record, self._position = record, json.loads(record.value or "{}")
-            run.last_progress = compact({name: self._position[name] for name in ("done", "of")})
-            run.reporter.progress(run, run.last_progress)
+            self._steps.run.report_progress(compact({name: self._position[name] for name in ("done", "of")}))
             self._steps.committed(record)
             size = min(2 * self._count + 1, batch_size)  # a slow function would leave most of a full page unused
         return int(self._position["done"])

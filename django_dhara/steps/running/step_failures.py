@@ -22,7 +22,7 @@ from weakref import WeakSet
 from django.core.exceptions import SynchronousOnlyOperation
 from django.utils.asyncio import async_unsafe
 
-from django_dhara.encoding import exceptions, payload
+from django_dhara.encoding import exceptions
 from django_dhara.encoding.exceptions import causes
 from django_dhara.errors import (
     Cancel,
@@ -37,7 +37,6 @@ from django_dhara.errors import (
     WaitTimeout,
     add_note,
 )
-from django_dhara.run import backoff
 from django_dhara.states import EXPIRED, StepKind, StepState
 from django_dhara.steps import failures
 from django_dhara.steps.inference import unwinding
@@ -222,7 +221,7 @@ class Failures:
             return declared
         if error is None and sys.exception() is None:
             return None
-        if self._steps.run.rules.declared_cleanup:
+        if self._steps.settings.rules.declared_cleanup:
             return None if error is None else Handling(error, find_skipped=partial(later_literals, error))
         return unwinding.find_handling(self._is_own, self._latest.error if self._latest else None)
 
@@ -233,12 +232,11 @@ class Failures:
     def _is_own(self, error: BaseException | None) -> bool:
         """Whether the function has raised the exception, and would be retried if it ended the run."""
         is_ordinary = isinstance(error, Exception | SystemExit | CancelledError | GeneratorExit)
-        return is_ordinary and error is not self._steps.run.outer_error
+        return is_ordinary and error is not self._steps.settings.outer_error
 
     def loaded(self) -> None:
         """Read the note of repairs, and the marks of earlier runs; see `_mark`."""
-        run = self._steps.run
-        self.path = StoredPath(run.claim, self._steps.records, run.rules)
+        self.path = StoredPath(self._steps.run.claim, self._steps.records, self._steps.settings.rules)
         for record in filter(failures.is_failure, self._steps.records):
             if record.name.startswith(failures.BEFORE) and not self._is_binding(record):
                 self._optional.add(record.name)
@@ -313,7 +311,7 @@ class Failures:
             return
         handled = takewhile(self._is_own, self._declarations.uncovered(handling.error))
         error = next(filter(self._needs_declaration, handled), None)
-        if error is not None and run.rules.declared_cleanup:
+        if error is not None and self._steps.settings.rules.declared_cleanup:
             self._steps.stop_if_canceled()
             raise undeclared_error(name, error)
         if error is not None:
@@ -383,12 +381,9 @@ class Failures:
             self._postpone(error)
 
     def _wait_for_retry(self, error: BaseException | None) -> None:
-        run = self._steps.run
         if error is None or isinstance(error, Discard | Cancel):
             return
-        described = payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
-        is_retried = not run.attempt.is_last and backoff.get_retry_delay(run, error, described) is not None
-        if is_retried or isinstance(error, Snooze):
+        if self._steps.run.is_retried_after(error) or isinstance(error, Snooze):
             self._postpone(error)
 
     def _postpone(self, error: BaseException) -> NoReturn:
@@ -462,8 +457,8 @@ class Failures:
     async def repeat_timeout(self, name: str) -> None:
         """Replay a timeout by waiting for it. A TimeoutError could meet other handlers than the cancellation did."""
         if self._latest is not None and self._latest.canceled_after is not None:
-            run = self._steps.run
-            await sleep(min(2 * self._latest.canceled_after + 1, 0.9 * run.timeout - (run.seconds or 0.0)))
+            seconds_left = 0.9 * self._steps.settings.timeout - (self._steps.run.seconds or 0.0)
+            await sleep(min(2 * self._latest.canceled_after + 1, seconds_left))
             raise StepError(
                 f"The step {name!r} was canceled in an earlier run, but not in this one, or not within the task's "
                 "timeout. Each replay waits for the timeouts around steps again, so put them inside the steps."

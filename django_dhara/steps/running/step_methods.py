@@ -13,27 +13,27 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial, wraps
-from inspect import isawaitable, iscoroutinefunction, unwrap
+from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, markcoroutinefunction, sync_to_async
 from django.utils import timezone
 
-from django_dhara.compat import task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 from django_dhara.errors import ShardError, StepError
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from django_dhara.steps.records import check_name
 from django_dhara.steps.running.decision import Block
-from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks import Call, Task
 from django_dhara.tasks.calls import collect_calls, validate_calls
 from django_dhara.tasks.routing import route
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from django.db.models import Manager, Model, QuerySet
 
-    from django_dhara.run.state import Run
     from django_dhara.steps.running.steps import Steps
 
 T = TypeVar("T")
@@ -45,32 +45,6 @@ Calls = Call[Any] | Iterable[Call[Any]]
 
 BATCH_SIZE = 500
 _allows_steps = ContextVar("allows_steps", default=True)
-
-
-def steps_of(run: Run) -> Steps:
-    from django_dhara.steps.running.steps import Steps
-
-    if run.steps is None:
-        backend: Any = task_backends[run.alias]
-        run.steps = Steps(run, backend.step_store(*run.key, run.worker))
-    return run.steps
-
-
-def may_have_skipped_steps(run: Run) -> bool:
-    """Whether a function that may have steps has returned from a later run without asking for any."""
-    if run.claim.lease == 1 or run.is_atomic or (run.steps is not None and run.steps.is_loaded):
-        return False
-    if run.task is None or not run.task.takes_context or run.claim.function in registry.internal:
-        return False
-    names = getattr(getattr(unwrap(run.task.func), "__code__", None), "co_names", ())
-    is_checked = run.claim.has_steps is not False and run.rules.strict_replays
-    return is_checked or not {"step", "astep", "each", "aeach"}.isdisjoint(names)
-
-
-def note_caught_cancellation(run: Run | None) -> None:
-    """Call this when a coroutine has returned, which it may have done after catching a CancelledError."""
-    if run and run.stop_reasons and (task := asyncio.current_task()) and task.cancelling():
-        run.note_stop_seen()
 
 
 def no_steps() -> Block[None]:
@@ -115,11 +89,19 @@ class StepMethods:
     """The part of `Context` for durable tasks."""
 
     __slots__ = ()
-    _run: Run
 
     @property
     def _steps(self) -> Steps:
-        return self._run.steps or steps_of(self._run)
+        raise NotImplementedError
+
+    @property
+    def _task_id(self) -> UUID:
+        raise NotImplementedError
+
+    @property
+    def _sync_context(self) -> Any:
+        """While an `async def` function runs: the `BorrowedThread` for its `sync_to_async` calls."""
+        raise NotImplementedError
 
     async def _in_thread(self, name: str, method: Callable[[], T]) -> T:
         """Call a synchronous method on the function's thread.
@@ -146,7 +128,7 @@ class StepMethods:
 
     def token(self, name: str) -> str:
         """Return a text that is the same in every run of this task, to pass to another system as an idempotency key."""
-        return f"{self._run.claim.id}:{name}"
+        return f"{self._task_id}:{name}"
 
     def cleanup(self) -> AbstractContextManager[None, None]:
         """Declare that this `with` block runs only after the last attempt of the code that has failed.
@@ -198,7 +180,7 @@ class StepMethods:
         With `atomic=True`, pass a synchronous function instead, because Django's transactions are synchronous.
         """
         _check_callable(name, function)
-        with nullcontext(function) if atomic else _as_sync(function, self._run.sync_context) as call:
+        with nullcontext(function) if atomic else _as_sync(function, self._sync_context) as call:
             step = partial(self._steps.step, check_name(name), call, atomic=atomic, returns=returns, origin=function)
             return await self._in_thread(name, step)
 
@@ -240,7 +222,7 @@ class StepMethods:
     ) -> int:
         """Asynchronous version of `each()`, for a function that returns an awaitable. See `astep()` for `atomic`."""
         _check_callable(name, function)
-        with nullcontext(function) if atomic else _as_sync(function, self._run.sync_context) as call:
+        with nullcontext(function) if atomic else _as_sync(function, self._sync_context) as call:
             each = partial(self.each, name, queryset, call, atomic=atomic, batch_size=batch_size)
             return await self._in_thread(name, each)
 
@@ -307,8 +289,8 @@ class StepMethods:
             WaitTimeout: the tasks have not ended in time. They are not canceled.
             StepError: a task has completed, but its value could not be stored. This task becomes DEAD.
         """
-        call_list = _as_calls(calls, self._run.alias)
-        _check_calls(self._run, name, call_list)
+        call_list = _as_calls(calls, self._steps.settings.alias)
+        _check_calls(self._steps, name, call_list)
         seconds = _timeout_seconds(name, timeout)
         values = self._steps.call(check_name(name), call_list, seconds, ignore_result=ignore_result)
         return self._value_of_calls(calls, values) if not ignore_result else None
@@ -354,7 +336,8 @@ def _as_sync(function: Callable[..., Any], thread: Any = None) -> Block[Callable
         with thread.awaiting_step() if thread else nullcontext():
             value = function(*args)
             value = await value if isawaitable(value) else value
-        note_caught_cancellation(current_run.get())
+        if run := current_run.get():
+            run.note_caught_cancellation()
         return value
 
     def call_and_wait(*args: Any) -> Any:
@@ -395,14 +378,17 @@ def _as_calls(calls: Any, shard: str) -> list[Call[Any]]:
         raise StepError(str(error)) from None
 
 
-def _check_calls(run: Run, name: object, calls: list[Call[Any]]) -> None:
+def _check_calls(steps: Steps, name: object, calls: list[Call[Any]]) -> None:
     from django_dhara.limits import keys
 
-    fifo_names = {limit.name for limit in getattr(run.task, "limits", None) or () if limit.fifo}
-    own_keys = {key for key in keys.split_line(run.claim.line or "") if keys.split_key(key)[0] in fifo_names}
+    settings, claim = steps.settings, steps.run.claim
+    fifo_names = {limit.name for limit in getattr(settings.task, "limits", None) or () if limit.fifo}
+    own_keys = {key for key in keys.split_line(claim.line or "") if keys.split_key(key)[0] in fifo_names}
     for call in calls:
-        if call.task.backend != run.alias:
-            raise StepError(f"{name!r} can only call tasks of the backend {run.alias!r}, not {call.task.backend!r}.")
+        if call.task.backend != settings.alias:
+            raise StepError(
+                f"{name!r} can only call tasks of the backend {settings.alias!r}, not {call.task.backend!r}."
+            )
         line = keys.line_of(call.task, call.args, call.kwargs) if own_keys and isinstance(call.task, Task) else ""
         if own_keys.intersection(keys.split_line(line)):
             raise StepError(

@@ -31,7 +31,6 @@ from django_dhara.errors import (
     TaskFailed,
 )
 from django_dhara.logs.warn import warn
-from django_dhara.run.interrupts import raise_if_due
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import differences, failures, path, values
 from django_dhara.steps.explain import WAIT_KINDS
@@ -43,8 +42,8 @@ from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Run
     from django_dhara.steps.running.handling import Handling
+    from django_dhara.steps.running.host import StepHost
     from django_dhara.tasks import Call
 
 T = TypeVar("T")
@@ -77,8 +76,9 @@ class Steps:
         interrupts: end the run after each step that it stores. Tests use this to force replays.
     """
 
-    def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False) -> None:
+    def __init__(self, run: StepHost, store: StepStore, *, interrupts: bool = False) -> None:
         self.run, self.store, self._interrupts = run, store, interrupts
+        self.settings = run.step_settings()
         self.decision, self.failures = Decision(), Failures(self)
         self._records: dict[tuple[StepKind, str], Record] = {}
         #: The total size of the stored steps, in bytes.
@@ -207,7 +207,7 @@ class Steps:
             remedy = "Use `await context.astep(...)`, without atomic=True, and await every coroutine in the function."
             raise StepError(f"The function of {name!r} has returned a coroutine. {remedy}")
         with _explained(name, "cannot be stored"):
-            max_bytes, keep_keys = self.run.options.max_result_bytes, self.run.rules.keep_dict_keys
+            max_bytes, keep_keys = self.settings.options.max_result_bytes, self.settings.rules.keep_dict_keys
             text, types = values.encode(value, annotation, max_bytes=max_bytes, keep_keys=keep_keys)
             record = Record(StepKind.STEP, self.failures.row_name(name), StepState.DONE, text, types)
             copy = values.decode(text, types, annotation)
@@ -261,7 +261,7 @@ class Steps:
 
     def _decode_message(self, record: Record, returns: object) -> Any:
         name = record.name
-        annotation = partial(values.annotation_for, name, returns, getattr(self.run.task, "func", None))
+        annotation = partial(values.annotation_for, name, returns, getattr(self.settings.task, "func", None))
         try:
             return values.decode_message(record.value, record.types, returns, annotation, partial(self.change, record))
         except PayloadError as error:
@@ -293,14 +293,14 @@ class Steps:
                 f"{record.name!r} was given {len(calls)} calls, but had {len(ids)} in an earlier run. Choose the calls "
                 "in a step, so that each run gets the same ones."
             )
-        has_order = len(ids) > 1 and (record.is_open or self.run.rules.strict_replays)
+        has_order = len(ids) > 1 and (record.is_open or self.settings.rules.strict_replays)
         if has_order or self.failures.path.predates_correction(record):
             self._compare_arguments(record, calls)
 
     def _compare_arguments(self, record: Record, calls: Sequence[Call]) -> None:
         tasks = self.store.read_arguments(record.name, json.loads(record.tasks or "[]"))
         is_corrected = self.failures.path.predates_correction(record)
-        for difference in differences.compare_calls(tasks, calls, self.run.options, is_corrected=is_corrected):
+        for difference in differences.compare_calls(tasks, calls, self.settings.options, is_corrected=is_corrected):
             self.failures.path.note_difference(record, difference)
 
     def _start_calls(self, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
@@ -360,7 +360,7 @@ class Steps:
 
     def load_unasked(self) -> None:
         """Load the steps although the function has asked for none, to check its return or a cleanup against them."""
-        connection = connections[self.run.options.database]
+        connection = connections[self.settings.options.database]
         if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
             connection.close()  # a connection that has timed out must not make the function run again
         self.load()
@@ -419,7 +419,7 @@ class Steps:
             self.active = None
             if error is None:
                 self._used_names.add(name)
-                raise_if_due()
+                self.run.raise_if_due()
 
         record, self.active = self._begin(kind, name), name
         return Block(record, leave)
@@ -441,8 +441,10 @@ class Steps:
         for connection in connections.all(initialized_only=True):
             blocks = sum(not is_test(block) for block in connection.atomic_blocks)
             is_manual = connection.connection is not None and not (connection.autocommit or connection.atomic_blocks)
-            if is_manual or blocks > (own_blocks if connection.alias == self.run.options.database else 0):
-                remedy = "Remove atomic=True from the task" if self.run.is_atomic else "Move it out of the transaction"
+            if is_manual or blocks > (own_blocks if connection.alias == self.settings.options.database else 0):
+                remedy = (
+                    "Remove atomic=True from the task" if self.settings.is_atomic else "Move it out of the transaction"
+                )
                 raise StepError(
                     f"{name!r} is inside a transaction on {connection.alias!r}, which could still be rolled back. "
                     f"{remedy}, and use context.step(..., atomic=True) for writes that belong together."
@@ -519,16 +521,16 @@ class Steps:
 
     @property
     def _may_repeat(self) -> bool:
-        return self.run.claim.max_attempts > 1 and self.run.survives_loss
+        return self.run.claim.max_attempts > 1 and self.settings.survives_loss
 
     @property
     def seconds_left(self) -> float:
         """How long the run may go on starting new work before it should make way for a new run."""
-        run = self.run
-        if not run.survives_loss:
+        run, settings = self.run, self.settings
+        if not settings.survives_loss:
             return inf
-        limit, used = min(run.timeout, run.soft_timeout or inf), run.seconds or 0.0
-        shares_slot = run.claim.line and not all(each.fifo for each in getattr(run.task, "limits", None) or ())
+        limit, used = min(settings.timeout, settings.soft_timeout or inf), run.seconds or 0.0
+        shares_slot = run.claim.line and not all(each.fifo for each in getattr(settings.task, "limits", None) or ())
         if shares_slot or rare_options.replace_key(run.claim.metadata):
             return min(limit * EXCLUSIVE_FRACTION, limit - self._longest_step / EXCLUSIVE_FRACTION) - used
         return limit * TIMEOUT_FRACTION + (self._replay_seconds or 0.0) - used
@@ -536,7 +538,7 @@ class Steps:
     @property
     def should_stop(self) -> bool:
         run = self.run
-        return run.canceled or run.abandoned or (run.stopping and run.survives_loss)
+        return run.canceled or run.abandoned or (run.stopping and self.settings.survives_loss)
 
     def stop_if_needed(self) -> None:
         """End the run before it starts new work if it was canceled, its worker is stopping, or its timeout is near."""

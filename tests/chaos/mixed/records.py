@@ -11,7 +11,7 @@ from django.db import InterfaceError, InternalError, OperationalError, connectio
 
 from django_dhara import shards
 from django_dhara.errors import Suspended
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
 

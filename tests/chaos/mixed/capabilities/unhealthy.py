@@ -7,7 +7,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from django_dhara.signals import current_run
+from django_dhara.lifecycle.current import current_run
 from tests.chaos.mixed.catalog import IS_IN_A_RUN, action, function, occurrence, rule
 from tests.chaos.mixed.records import event, run_of
 from tests.chaos.plan import Plan

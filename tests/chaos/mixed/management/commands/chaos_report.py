@@ -3,8 +3,8 @@ from time import sleep
 
 from django.core.management import BaseCommand
 
+from django_dhara.lifecycle.current import current_run
 from django_dhara.run.context import Context
-from django_dhara.signals import current_run
 from tests.chaos.mixed.records import recording
 
 
