@@ -53,7 +53,13 @@ MEMBERS = {
     "run.executors:Executor": {"ground": "location", "place": "get_traceback"},
     "run.process_executor:ProcessExecutor": {"place": "get_traceback"},
     "run.signal_thread:SignalThread": {"lives": "is_alive"},
-    "run.state:Run": {"is_superseded": "cutoff"},
+    "run.state:Run": {
+        "is_superseded": "cutoff",
+        "last_saved": "_moved.runs.last_saved",
+        "log": "_moved.runs.log",
+        "resumed_at": "_moved.runs.resumed_at",
+    },
+    "stats.record:Recorder": {"add_completed": "_moved.runs.add_completed()"},
     "telemetry.log_lines:Event": {"is_heard": "is_enabled", "murmur": "log_throttled", "tell": "log"},
     "telemetry.log_lines:LogThrottle": {"sum_up": "flush"},
     "worker.claim.claim_scope:ClaimScope": {

@@ -377,6 +377,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "MOST_REMEMBERED": "VALIDATION_CACHE_SIZE",
         "check_queue": "tasks.options.check_queue",
     },
+    "checkpoints": {"save": "_moved.runs.save", "warn_if_all_rolled_back": "_moved.runs.warn_if_all_rolled_back"},
     "checks": {"Server": "checks.settings.ServerSettings"},
     "conf": {
         "number": "conf.options.number_field",
@@ -603,6 +604,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "worker": "check_worker",
     },
     "health.heartbeat_file": {"Pulse": "HeartbeatFile"},
+    "health.memory_limits": {
+        "CHECK_SECONDS": "maintenance.memory_limit.CHECK_SECONDS",
+        "MemoryLimit": "maintenance.memory_limit.MemoryLimit",
+    },
     "hooks": {"metadata_of": "collect_metadata"},
     "humanize": {
         "capped": "format_capped_count",
@@ -733,7 +738,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "maintenance.pruner": {
         "GONE_DAYS": "STALE_RECORD_DAYS",
         "Reaper": "maintenance.reaper.Reaper",
-        "Service": "maintenance.services.Service",
+        "Service": "worker.service.Service",
         "record_jobs": "get_record_pruning_jobs",
         "retention": "get_retention_periods",
         "run_services": "maintenance.services.run_services",
@@ -977,6 +982,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "signals": {
         "announce": "send_signal",
+        "current_run": "lifecycle.current.current_run",
         "facts": "current_log_fields",
         "is_heard": "has_active_receivers",
         "sums_up": "summaries_enabled",
@@ -992,7 +998,8 @@ RENAMED: dict[str, dict[str, str]] = {
         "WorkerSeen": "WorkerInfo",
         "attention": "find_attention_items",
         "died": "count_recently_dead",
-        "events_of": "events_for_run",
+        "events_for_run": "_moved.runs.events_for_run",
+        "events_of": "_moved.runs.events_for_run",
         "holders": "find_snapshot_holders",
         "in_words": "describe_range",
     },
@@ -1055,7 +1062,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "in_words": "describe_range",
         "of_schedules": "schedule_problem_item",
     },
-    "stats.record": {"added": "upsert_assignments", "events_of": "events_for_run", "merged": "merge_histograms_sql"},
+    "stats.record": {
+        "added": "upsert_assignments",
+        "events_for_run": "_moved.runs.events_for_run",
+        "events_of": "_moved.runs.events_for_run",
+        "merged": "merge_histograms_sql",
+    },
     "stats.rollup": {
         "HOURS_STAY": "HOURS_RETENTION",
         "MINUTES_STAY": "MINUTES_RETENTION",
@@ -1077,6 +1089,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "schedules": "count_schedules",
         "troubled": "find_schedule_problems",
         "unheard": "find_unsubscribed_topics",
+    },
+    "steps.running.step_methods": {
+        "may_have_skipped_steps": "run.stored_steps.may_have_skipped_steps",
+        "steps_of": "run.stored_steps.steps_of",
     },
     "tasks": {
         "MAX_DELAY": "tasks.options.MAX_DELAY",

@@ -255,7 +255,7 @@ ARRIVED = {
     "lifecycle.running": {"lifecycle.runs": "Renewal Report renew"},
     "limits.operations": {"limits": "_subject pause reset resume set"},
     "maintenance.reaper": {"services": "Reaper"},
-    "maintenance.services": {"services": "Service run_services"},
+    "maintenance.services": {"services": "run_services"},
     "pruning.old_tasks": {"lifecycle.reaper": "count_expired prune prune_batch"},
     "run.async_executor": {"worker.executors": "AsyncExecutor call_coroutine"},
     "run.cutoff": {"run.overdue": "guard_commit"},
@@ -276,4 +276,5 @@ ARRIVED = {
         "results": "TaskResult _error_line _set_state _timeout_to_seconds describe_failure warnings_of with_warnings"
     },
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
+    "worker.service": {"services": "Service"},
 }
