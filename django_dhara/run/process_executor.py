@@ -101,9 +101,7 @@ class ProcessExecutor(PlainExecutor):
         self._max_tasks, self._is_too_large = max_tasks, is_too_large
         #: The working directory for new child processes. It is saved at startup, because an async task function may
         #: later change the worker's directory.
-        self._working_directory: str | None = None
-        with suppress(OSError):  # the directory was deleted
-            self._working_directory = str(Path.cwd())
+        self._working_directory = _current_directory()
         self._closed = False
         #: Maps each child that is ready to whether it is an extra one.
         self._children: dict[ChildProcess, bool] = {}
@@ -427,3 +425,10 @@ def _prepare_for_batch(run: Run, now: float) -> bool:
         and run.survives_loss
         and run.timeout >= MIN_BATCH_TIMEOUT
     )
+
+
+def _current_directory() -> str | None:
+    try:
+        return str(Path.cwd())
+    except OSError:  # the directory was deleted
+        return None

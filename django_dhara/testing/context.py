@@ -76,12 +76,7 @@ def make_context(
     claim, options = run.claim, run.options
     claim.failures, claim.lease, run.at_risk = attempt - 1, lease or attempt, lease_at_risk
     claim.checkpoint = payload.encode_value(checkpoint, "checkpoint", max_bytes=options.max_result_bytes)
-    raw_metadata = (getattr(run.task, "metadata", None) or {}) if metadata is None else metadata
-    stored_metadata = json.loads(payload.encode_metadata(raw_metadata, max_bytes=options.max_payload_bytes))
-    claim.metadata = json.dumps(
-        stored_metadata | (as_metadata(TaskSlot(claim.function, slot, previous_slot)) if slot else {})
-    )
-    claim.metadata = rare_options.with_rules(claim.metadata, options.rules)
+    claim.metadata = _encode_metadata(run, metadata, TaskSlot(claim.function, slot, previous_slot) if slot else None)
     run.steps = _DirectSteps(run, check_by_name(messages, "messages"), check_by_name(calls, "calls"))
     return RecordingContext(run)
 
@@ -285,6 +280,14 @@ def _check_values(numbers: Mapping[str, object], slot: object, previous_slot: ob
             raise TypeError(f"{name} must be a datetime, not {moment!r}.")
     if previous_slot and not slot:
         raise ValueError("previous_slot requires a slot. Pass slot= too.")
+
+
+def _encode_metadata(run: Run, metadata: Mapping[str, Any] | None, slot: TaskSlot | None) -> str | None:
+    """Return the metadata as a worker would read it. By default, it is the task's own metadata."""
+    raw_metadata = (getattr(run.task, "metadata", None) or {}) if metadata is None else metadata
+    stored_metadata = json.loads(payload.encode_metadata(raw_metadata, max_bytes=run.options.max_payload_bytes))
+    text = json.dumps(stored_metadata | (as_metadata(slot) if slot else {}))
+    return rare_options.with_rules(text, run.options.rules)
 
 
 def _new_run(task_or_call: Any) -> SimulatedRun:

@@ -123,29 +123,43 @@ class Worker:
         self.exit_code = 0
         self.stop_signals, self.exit_deadline = StopSignals(), ExitDeadline(options.drain_seconds)
 
+        self._is_stopping = False
+        self._check_at = 0.0
         self._drain = Drain(self.registration, options.drain_seconds)
+        self._waker = Waker()
+        self._create_sessions()
+        self._create_task_path(max_tasks, starter)
+        self._create_monitors()
+        self._burst = Burst(options, wanted, self._runs, self._claims, self.fail) if burst else None
+
+    def _create_sessions(self) -> None:
+        """Create the three database sessions, and the guard that checks whose database they reach."""
+        options = self.options
         self._session, settle_session = (
             Session(options.database, f"dhara {role} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
             for role in ("worker", "settle")
         )
-        self._waker = Waker()
         self._settle_thread: SettleThread[SettleResult | Exception] = SettleThread(
             settle_session, self._waker.wake, self.fail, self._redirect_logs
         )
-        self._listening = ListeningSession(options, backend.alias, str(self.id))
-        self._reports = Reports(self._waker.wake)
-        self._recorder = stats.Recorder(self.id)
-        self._runs = ClaimedRuns(
-            self.id, backend, options, self._reports, waker=self._waker, fail=self.fail, starter=starter
-        )
-        self._commands = Commands(self._runs, self.stop, self._waker.wake)
+        self._listening = ListeningSession(options, self.backend.alias, str(self.id))
         self._guard = EnvironmentGuard(
             options.database, self.registration.name, self._session.execute, self._on_environment
         )
+
+    def _create_task_path(self, max_tasks: int | None, starter: ChildStarter | None) -> None:
+        """Create the parts that claim tasks, run them, settle them and renew their leases."""
+        options = self.options
+        self._reports = Reports(self._waker.wake)
+        self._recorder = stats.Recorder(self.id)
+        self._runs = ClaimedRuns(
+            self.id, self.backend, options, self._reports, waker=self._waker, fail=self.fail, starter=starter
+        )
+        self._commands = Commands(self._runs, self.stop, self._waker.wake)
         may_start = partial(self._guard.allows_work, RECHECK_SECONDS)
         self._claims = ClaimCoordinator(
             self.id,
-            wanted,
+            self.wanted,
             options,
             self._runs,
             self._listening,
@@ -160,21 +174,17 @@ class Worker:
         self._leases = Leases(
             self.id, self._runs, options, on_lost=self._settler.on_lost, register=self.registration.register
         )
-        self._summary = Summary(type(backend), self.registration.name, self._recorder, self._settler.count, self._runs)
+
+    def _create_monitors(self) -> None:
+        """Create the parts that write the statistics, reconnect, and check that functions can use the database."""
+        options, name = self.options, self.registration.name
+        self._summary = Summary(type(self.backend), name, self._recorder, self._settler.count, self._runs)
         self._connector = Connector(
             self._session, self.registration, options, self._on_reconnected, self._guard.allows_work
         )
         self._prober = Prober(
-            self.registration.name,
-            options,
-            self._runs,
-            wake=self._waker.wake,
-            on_change=self._on_health,
-            fail=self.fail,
+            name, options, self._runs, wake=self._waker.wake, on_change=self._on_health, fail=self.fail
         )
-        self._burst = Burst(options, wanted, self._runs, self._claims, self.fail) if burst else None
-        self._is_stopping = False
-        self._check_at = 0.0
 
     @cached_property
     def _duties(self) -> list[Duty]:

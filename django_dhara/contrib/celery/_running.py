@@ -398,16 +398,7 @@ def _run_with_signals(
             cutoff.allow_cleanup_queries(_notes.get_run(request.dhara))
         if _is_abandoned(request):  # a thread has outlived its time limit, and the task has failed already
             state, value = states.FAILURE, TaskTimeout("the function has ended after the worker had given up on it")
-        outcome = value
-        if state == states.SUCCESS:
-            if request.dhara:  # before the hooks, which must not be able to change the result
-                outcome = _encode_result(request.dhara, value)
-            _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
-            if _links.signals_outcome(task):
-                signals.task_success.send(task, result=value)
-        if state in states.READY_STATES:
-            _hook(request, task.after_return, state, value, request.id, request.args, request.kwargs, None)
-        return finish(state, outcome)
+        return finish(state, _run_final_hooks(task, request, state, value))
     finally:
         try:
             signals.task_postrun.send(task, **signal_kwargs, retval=value, state=state)
@@ -415,6 +406,20 @@ def _run_with_signals(
             _state.calls.reset(token)
             if _state.running.get(id_) is request:  # its retry may have started already
                 _state.running.pop(id_, None)
+
+
+def _run_final_hooks(task: Task, request: Context, state: str, value: Any) -> Any:
+    """Call `on_success` and `after_return` if they apply. Return the value, which in a worker is encoded on success."""
+    outcome = value
+    if state == states.SUCCESS:
+        if request.dhara:  # before the hooks, which must not be able to change the result
+            outcome = _encode_result(request.dhara, value)
+        _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
+        if _links.signals_outcome(task):
+            signals.task_success.send(task, result=value)
+    if state in states.READY_STATES:
+        _hook(request, task.after_return, state, value, request.id, request.args, request.kwargs, None)
+    return outcome
 
 
 def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
