@@ -15,6 +15,7 @@ from django_dhara import conf
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected
+from django_dhara.errors import SoftTimeout
 from django_dhara.logs import capture, store, writer
 from django_dhara.logs.current import captured_run
 from django_dhara.logs.lines import Line
@@ -22,6 +23,7 @@ from django_dhara.mail.tasks import send_email
 from django_dhara.maintenance import pruner
 from django_dhara.models import RunLog, Task
 from django_dhara.pruning import old_tasks, retention
+from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
 from django_dhara.worker.settle.reports import Reports
@@ -215,6 +217,12 @@ def test_a_late_line_from_a_child_does_not_replace_the_stored_log(worker):
     worker.reports.log(run, Line(0.0, "", "", "late"))
     worker.write()
     assert logged(run.claim) == {1: ["hello"]}
+
+
+def test_a_soft_timeout_that_is_due_is_raised_after_a_line(worker, monkeypatch):
+    monkeypatch.setattr(interrupts, "_interrupt_thread", lambda thread: None)  # leave it to the log
+    with pytest.raises(SoftTimeout):
+        within(worker.start(), interrupts.call_with_soft_timeout, 0.0, say)
 
 
 def test_a_running_log_is_rewritten_only_if_it_has_new_lines(worker, monkeypatch):

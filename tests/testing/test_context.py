@@ -31,7 +31,11 @@ async def export(context, account):
 
 
 def attributes(context):
-    return {name: getattr(context, name) for name, value in vars(Context).items() if isinstance(value, property)}
+    return {
+        name: getattr(context, name)
+        for name, value in vars(Context).items()
+        if isinstance(value, property) and not name.startswith("_")
+    }
 
 
 def test_every_attribute_has_the_value_of_a_first_run():
