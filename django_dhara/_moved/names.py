@@ -1090,10 +1090,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "troubled": "find_schedule_problems",
         "unheard": "find_unsubscribed_topics",
     },
-    "steps.running.step_methods": {
-        "may_have_skipped_steps": "run.stored_steps.may_have_skipped_steps",
-        "steps_of": "run.stored_steps.steps_of",
-    },
     "tasks": {
         "MAX_DELAY": "tasks.options.MAX_DELAY",
         "MAX_KEY_LENGTH": "tasks.options.MAX_KEY_LENGTH",

@@ -272,9 +272,7 @@ ARRIVED = {
         "limiting.lines": "_get_per_value format_key_value line_of make_limit_key split_key split_line"
     },
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
-    "tasks.results": {
-        "results": "TaskResult _error_line _set_state _timeout_to_seconds describe_failure warnings_of with_warnings"
-    },
+    "tasks.results": {"results": "TaskResult _error_line _set_state _timeout_to_seconds describe_failure"},
     "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
     "worker.service": {"services": "Service"},
 }
