@@ -14,7 +14,7 @@ repos:
         types_or: [python, pyi]
       - id: import-linter
         name: lint-imports
-        entry: .venv/bin/lint-imports
+        entry: .venv/bin/lint-imports pyproject.toml .ci/celery-imports.toml
         language: system
         types: [python]
         pass_filenames: false

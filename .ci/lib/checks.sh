@@ -7,7 +7,7 @@ checks() {
     step "ruff format" .venv/bin/ruff format --check
     step "mypy" nice .venv/bin/mypy
     step "types of examples" nice .venv/bin/pytest -q -n 0 -m slow tests/static_types
-    step "lint-imports" .venv/bin/lint-imports
+    step "lint-imports" .venv/bin/lint-imports pyproject.toml .ci/celery-imports.toml
     step "package" .ci/package "$work/dist"
     step "docs: site" nice .venv/bin/sphinx-build -q -W -b html docs build/docs
   else

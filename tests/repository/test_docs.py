@@ -6,6 +6,7 @@ import importlib
 import importlib.util
 import re
 import sys
+import tomllib
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -157,10 +158,14 @@ def test_a_page_has_one_title():
         assert len(re.findall(r"^# ", text, flags=re.MULTILINE)) == 1, page
 
 
-def test_every_folder_is_named_in_the_internals():
-    page = (ROOT / "docs/reference/internals.md").read_text(encoding="utf-8")
-    folders = {path.parent.name for path in (ROOT / "django_dhara").glob("*/__init__.py")}
-    assert {name for name in folders if f"`{name}/`" not in page} == {"migrations", "templatetags"}
+def test_the_map_has_the_order_of_the_import_contract():
+    [diagram] = re.findall(r"```text\n(.*?)```", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8"), re.DOTALL)
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    layers = project["tool"]["importlinter"]["contracts"][0]["layers"]
+    ranks = {name: rank for rank, layer in enumerate(layers) for name in layer.split(" | ")}
+    names = re.findall(r"(\w+)(?:/|\.py)", diagram)
+    assert sorted(names) == sorted(ranks)
+    assert names == sorted(names, key=ranks.get)
 
 
 @pytest.mark.parametrize("thing", [results.TaskResult, execution.Context, tasks.Task], ids=lambda thing: thing.__name__)
