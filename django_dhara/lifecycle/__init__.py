@@ -17,7 +17,7 @@ These are the statements on a task's path. Elsewhere, only `limits/claim.py` (he
     followers.py   enqueues the `@on` followers when any of the above ends a task
     held.py        shared definitions for HELD tasks
     contents.py    reads the large columns of claimed tasks
-    current.py     the claim whose function is running in this context
+    current.py     the run whose function is executing in this context
     lanes.py       finds the (queue, priority) pairs that a claim scans
     suspicion.py   rates how likely it is that a task crashes its workers
 

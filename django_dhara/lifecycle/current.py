@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class CurrentRun(Protocol):
-    """A run, as the code that its function calls sees it. `run/state.py` describes each member."""
+    """The part of a run that such code may use. `Run` in `run/state.py` implements it."""
 
     @property
     def claim(self) -> Claim: ...

@@ -31,4 +31,5 @@ class CapturedRun(WarnedRun, Protocol):
     def add_line(self, line: Line) -> None: ...
 
 
+#: The same run as `lifecycle.current.current_run`, with the members that a log needs. Always set both together.
 captured_run: ContextVar[CapturedRun | None] = ContextVar("dhara_captured_run", default=None)

@@ -39,11 +39,11 @@ def get_max_attempts(task: Any, options: Options) -> int:
 
 
 class LimitOption:
-    """The base class of `Limit` and `Rate`. It spares a site without limits the import of `limits.py`."""
+    """The base class of `Limit` and `Rate`. With it, a site without limits need not import `limits.py`."""
 
 
 class UniqueOption:
-    """The base class of `Unique`. It spares a site without unique tasks the import of `unique.py`."""
+    """The base class of `Unique`. With it, a site without unique tasks need not import `unique.py`."""
 
     __slots__ = ()
 

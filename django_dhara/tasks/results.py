@@ -263,7 +263,8 @@ def _set_state(result: TaskResult, state: list[Any]) -> None:
 
 # Before Python 3.11.4, `@dataclass` would replace a method of this name.
 TaskResult.__setstate__ = _set_state  # type: ignore[attr-defined]
-# A pickle names the class by its module, and the previous release must be able to read it.
+# A pickle names the class by its module, and the previous release must be able to read it. The advice for
+# a result that cannot be stored, in `encoding/jsonb.py`, is found by this path too.
 TaskResult.__module__ = "django_dhara.results"
 
 

@@ -33,7 +33,7 @@ class StepSettings:
 
 
 class StepHost(WarnedRun, Protocol):
-    """The run in which steps take place. `run/state.py` describes each member."""
+    """The run in which steps take place. `Run` in `run/state.py` implements it."""
 
     def step_settings(self) -> StepSettings: ...
 
@@ -51,7 +51,7 @@ class StepHost(WarnedRun, Protocol):
     def raise_if_cancel_seen(self) -> None: ...
     def raise_if_due(self) -> None: ...
 
-    # How far it has come.
+    # Its time and its progress.
     @property
     def seconds(self) -> float | None: ...
     @property
