@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class CurrentRun(Protocol):
-    """The part of a run that such code may use. `Run` in `run/state.py` implements it."""
+    """The part of a run that code inside a task may use. `Run` in `run/state.py` implements it."""
 
     @property
     def claim(self) -> Claim: ...
