@@ -1,6 +1,8 @@
 """A web process imports little at its start, and can import the rest from several threads at once."""
 
 import ast
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -102,3 +104,21 @@ assert not isinstance(limits.pause, mock.Mock) and mock.create_autospec(schedule
 def test_the_urls_of_the_api_load_its_endpoints_on_first_use():
     """Each child process of a worker imports the URLconf."""
     assert {name for name in modules_after("import django_dhara.api.urls") if name.startswith("api.")} == {"api.urls"}
+
+
+def test_a_settings_module_can_import_the_options_of_a_task(tmp_path):
+    """`DHARA_EMAIL` takes them. If an import read a setting, Django would load the half-finished settings module."""
+    (tmp_path / "early_settings.py").write_text("""
+from django.conf import settings
+from django_dhara import Limit, Rate
+from django_dhara.retry import exponential
+options = exponential(), Limit(1), Rate(1)
+assert not settings.configured
+""")
+    code = f"""
+import os, sys
+sys.path.insert(0, {str(tmp_path)!r})
+os.environ["DJANGO_SETTINGS_MODULE"] = "early_settings"
+import early_settings
+"""
+    subprocess.run([sys.executable, "-c", code], cwd=PACKAGE.parent, check=True)
