@@ -26,8 +26,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import commits, sql
 from django_dhara.database.sql import Execute
 from django_dhara.errors import LeaseLost
-from django_dhara.logs.current import WarnedRun
-from django_dhara.logs.warn import warn
+from django_dhara.logs.warn import WarnedRun, warn
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 

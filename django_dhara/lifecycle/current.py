@@ -1,4 +1,4 @@
-"""Lets the code that a task function calls find out which task is running, and how much time it has."""
+"""Lets the code that a task function calls find out which task is running, and add to its log and warnings."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from django_dhara.conf import Options
     from django_dhara.lifecycle.claim import Claim
+    from django_dhara.states import Outcome
+    from django_dhara.telemetry.task_log import Line
+    from django_dhara.telemetry.task_warnings import TaskWarning
 
 
 class CurrentRun(Protocol):
@@ -27,6 +30,10 @@ class CurrentRun(Protocol):
     def timeout(self) -> float: ...
     @property
     def soft_timeout(self) -> float | None: ...
+    @property
+    def outcome(self) -> Outcome | None: ...
+    def add_line(self, line: Line) -> None: ...
+    def add_warning(self, warning: TaskWarning) -> None: ...
     def note_caught_cancellation(self) -> None: ...
 
 

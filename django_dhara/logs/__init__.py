@@ -1,7 +1,6 @@
 """The log of each run: the records that its function logs, and the output of a management command.
 
 lines.py    the lines of one run, limited in size
-current.py  the run of this context, and what a log needs from it
 capture.py  passes records and output to the run in whose context they were written
 store.py    the statements that write logs
 writer.py   decides which logs a worker keeps, and when it writes them

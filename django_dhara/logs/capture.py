@@ -16,10 +16,10 @@ from time import time_ns
 from typing import Any
 
 from django_dhara.encoding.tracebacks import clean_text
-from django_dhara.logs.current import CapturedRun, captured_run
-from django_dhara.logs.lines import Line
+from django_dhara.lifecycle.current import CurrentRun, current_run
 from django_dhara.logs.scrubbing import is_scrubbing, scrub
 from django_dhara.tasks import registry
+from django_dhara.telemetry.task_log import Line
 
 #: The loggers that report on the queue itself, each followed by a dot. Their records are not captured.
 QUEUE_LOGGERS = ("django_dhara.", "django.tasks.", "django_tasks.")
@@ -48,7 +48,7 @@ def _wrap_call_handlers() -> None:
 
     @wraps(call_handlers)
     def call_handlers_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
-        run = captured_run.get()
+        run = current_run.get()
         if run is None:
             call_handlers(self, record)
             return
@@ -71,7 +71,7 @@ def is_handling_record() -> bool:
     return _is_handling.get()
 
 
-def _is_captured(run: CapturedRun) -> bool:
+def _is_captured(run: CurrentRun) -> bool:
     """Return whether to capture a line now. The mail tasks are left out, since an email backend may log the message."""
     return (
         run.outcome is None
@@ -113,7 +113,7 @@ def _event_of(fields: Mapping[object, object]) -> str:
     return str(fields.get("event", fields.get("message", f"(A record with the fields {', '.join(map(str, fields))}.)")))
 
 
-def _add(run: CapturedRun, level: object, logger: object, message: str) -> None:
+def _add(run: CurrentRun, level: object, logger: object, message: str) -> None:
     text = clean_text(message, max_bytes=run.options.max_log_bytes // 4)
     run.add_line(Line(time_ns() // 1_000_000 / 1000, _clean_name(str(level)), _clean_name(str(logger)), text))
 
@@ -127,7 +127,7 @@ class OutputCapture:
     """Splits a stream of UTF-8 into lines, and adds them to the log of the run that was current at its creation."""
 
     def __init__(self) -> None:
-        self._run, self._pending = captured_run.get(), b""
+        self._run, self._pending = current_run.get(), b""
 
     def write(self, data: bytes) -> None:
         if self._run is None or not _is_captured(self._run):

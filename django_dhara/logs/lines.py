@@ -7,18 +7,10 @@ import threading
 from collections import deque
 from typing import NamedTuple
 
+from django_dhara.telemetry.task_log import Line
+
 #: The bytes that a line counts for in addition to its text: its number, its time and its punctuation.
 _LINE_OVERHEAD = 40
-
-
-class Line(NamedTuple):
-    """One log record, or one line of a command's output. The latter has no level and no logger."""
-
-    #: A Unix timestamp from the worker's clock.
-    time: float
-    level: str
-    logger: str
-    message: str
 
 
 class Snapshot(NamedTuple):

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from django.utils import timezone
 
 from django_dhara.encoding.tracebacks import clean_guarded_text
-from django_dhara.logs.current import WarnedRun, captured_run
+from django_dhara.lifecycle import Claim
+from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.states import Outcome
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES, TaskWarning, WarningKind
 
 
+class WarnedRun(Protocol):
+    """A run that accepts warnings about its task."""
+
+    @property
+    def claim(self) -> Claim: ...
+    def add_warning(self, warning: TaskWarning) -> None: ...
+
+
 def warn(kind: WarningKind, message: str, run: WarnedRun | None = None) -> None:
     """Add a warning to the task of a run, by default the current one. This does not wait for the database."""
-    if run := run or captured_run.get():
+    if run := run or current_run.get():
         run.add_warning(new_warning(kind, scrub(run.claim.function, message)))
 
 

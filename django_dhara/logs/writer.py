@@ -22,10 +22,11 @@ import psycopg
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.logs import store
-from django_dhara.logs.lines import Line, LogBuffer
+from django_dhara.logs.lines import LogBuffer
 from django_dhara.logs.warning_store import WarningWriter
 from django_dhara.states import Completed, HandedBack, Outcome, Snoozed
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_log import Line
 
 if TYPE_CHECKING:
     from django_dhara.conf import Options

@@ -37,7 +37,6 @@ from django_dhara.conf import Options
 from django_dhara.database import failover, spare_connections
 from django_dhara.lifecycle import Claim
 from django_dhara.logs import capture
-from django_dhara.logs.lines import Line
 from django_dhara.run import (
     child_gate,
     cutoff,
@@ -58,6 +57,7 @@ from django_dhara.run.state import Run, Stop
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_log import Line
 from django_dhara.telemetry.task_warnings import TaskWarning
 
 #: An idle child process closes its database connections after this many seconds, just like an idle thread.

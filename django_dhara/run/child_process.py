@@ -33,13 +33,13 @@ from django_dhara.conf import Options
 from django_dhara.database import failover
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.lifecycle import Claim
-from django_dhara.logs.lines import Line
 from django_dhara.run import announcements, execution, interpreters, stacks
 from django_dhara.run.child_gate import PROTOCOL, Gate
 from django_dhara.run.lifeline import Lifeline
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import Completed, HandedBack, Outcome, State
 from django_dhara.telemetry import counters
+from django_dhara.telemetry.task_log import Line
 
 #: How often the parent checks whether the current run should be stopped.
 TICK_SECONDS = 0.1

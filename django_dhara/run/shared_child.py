@@ -19,7 +19,6 @@ from types import TracebackType
 from typing import Any
 
 from django_dhara.errors import ChildDied, LeaseLost
-from django_dhara.logs.lines import Line
 from django_dhara.run import child_process, execution, isolation, process_executor, stacks
 from django_dhara.run.async_executor import BLOCKED_SECONDS
 from django_dhara.run.child_process import CONFIRM_SECONDS, STACK_BEFORE_TIMEOUT_SECONDS, ChildProcess
@@ -29,6 +28,7 @@ from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.run.state import Run, Stop
 from django_dhara.states import HandedBack, Lost, Outcome
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_log import Line
 
 #: How often new runs and the changes of their states are sent to the child.
 TICK_SECONDS = 0.05

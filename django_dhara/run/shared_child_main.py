@@ -19,10 +19,10 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.errors import LeaseLost, TaskTimeout
 from django_dhara.lifecycle import Claim
-from django_dhara.logs.lines import Line
 from django_dhara.run import child_process, cutoff, forks, output, stacks
 from django_dhara.run.async_executor import BLOCKED_SECONDS, AsyncExecutor
 from django_dhara.run.state import Run, Stop
+from django_dhara.telemetry.task_log import Line
 from django_dhara.telemetry.task_warnings import TaskWarning
 
 Key = tuple[UUID, int]

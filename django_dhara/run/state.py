@@ -18,13 +18,13 @@ from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import TaskCanceled
 from django_dhara.lifecycle import Claim
-from django_dhara.logs.lines import Line
 from django_dhara.run import backoff, deadlines, interrupts
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
 from django_dhara.steps.running.host import StepSettings
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.celery_hints import is_celery_function
+from django_dhara.telemetry.task_log import Line
 from django_dhara.telemetry.task_warnings import TaskWarning, with_warning
 
 if TYPE_CHECKING:

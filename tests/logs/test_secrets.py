@@ -15,7 +15,6 @@ from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.commands.streams import Output, redirect
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import capture
-from django_dhara.logs.current import captured_run
 from django_dhara.models import RunLog, Task
 from django_dhara.results import describe_failure
 from django_dhara.run import execution
@@ -50,9 +49,8 @@ def forget_to_return(function, text):
 def stored():
     """Returns the messages that the current run would store."""
     capture.install()
-    token, log_token = current_run.set(run := a_run()), captured_run.set(run)
+    token = current_run.set(run := a_run())
     yield lambda: [call.args[1].message for call in run.reporter.log.mock_calls]
-    captured_run.reset(log_token)
     current_run.reset(token)
 
 

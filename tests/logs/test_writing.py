@@ -16,9 +16,8 @@ from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected
 from django_dhara.errors import SoftTimeout
+from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import capture, store, writer
-from django_dhara.logs.current import captured_run
-from django_dhara.logs.lines import Line
 from django_dhara.mail.tasks import send_email
 from django_dhara.maintenance import pruner
 from django_dhara.models import RunLog, Task
@@ -26,6 +25,7 @@ from django_dhara.pruning import old_tasks, retention
 from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
+from django_dhara.telemetry.task_log import Line
 from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
 from tests.support.logs import a_log, logged
@@ -79,7 +79,7 @@ def worker():
 
 def within(run, function, *args):
     context = contextvars.copy_context()
-    context.run(captured_run.set, run)
+    context.run(current_run.set, run)
     context.run(function, *args)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from django_dhara.logs.current import WarnedRun
+from django_dhara.logs.warn import WarnedRun
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask

@@ -14,11 +14,11 @@ from django_dhara.checkpoints import lease_lost_error
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Report
 from django_dhara.lifecycle.running import decide_starts
-from django_dhara.logs.lines import Line
 from django_dhara.logs.writer import LogWriter
 from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_log import Line
 from django_dhara.telemetry.task_warnings import TaskWarning
 from django_dhara.worker.control.waker import NEVER, NOW
 
