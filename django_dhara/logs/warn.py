@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from django.utils import timezone
 
 from django_dhara.encoding.tracebacks import clean_guarded_text
-from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.states import Outcome
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES, TaskWarning, WarningKind
+
+if TYPE_CHECKING:
+    from django_dhara.lifecycle import Claim
 
 
 class WarnedRun(Protocol):
