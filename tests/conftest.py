@@ -1,11 +1,9 @@
-"""The fixtures that all tests share, and the rules that divide the tests into quick and thorough ones."""
+"""The fixtures that all tests share."""
 
 import gc
 import os
 import sys
-from collections import defaultdict
 from contextlib import contextmanager
-from zlib import crc32
 
 import pytest
 from django.apps import apps
@@ -24,7 +22,7 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
 pytest.register_assert_rewrite("tests.support", "tests.defaults.rows")
-pytest_plugins = ["tests.support.outcomes", "tests.support.rotation", "tests.support.second_tries"]
+pytest_plugins = ["tests.support.second_tries", "tests.support.tiers"]
 
 from tests.support.effort import examples  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402
@@ -38,133 +36,6 @@ register_random(jitter)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-#: Fixtures that start workers, commands or servers. Tests that use one are marked `thorough`.
-STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab", "citus", "three_servers"}
-#: These files would make `pytest` exceed five minutes. They run in CI, and when you name them or their folder.
-LONG_FILES = (
-    "tests/admin/test_admin.py",
-    "tests/admin/test_correct.py",
-    "tests/admin/test_dead_letters.py",
-    "tests/admin/test_events.py",
-    "tests/admin/test_fleet.py",
-    "tests/admin/test_limits.py",
-    "tests/admin/test_overview.py",
-    "tests/admin/test_run_by_hand.py",
-    "tests/admin/test_schedules.py",
-    "tests/admin/test_shards.py",
-    "tests/admin/test_steps.py",
-    "tests/admin/test_task_list.py",
-    "tests/admin/test_task_page.py",
-    "tests/api/test_access.py",
-    "tests/api/test_fuzz.py",
-    "tests/api/test_input.py",
-    "tests/api/test_secrets.py",
-    "tests/checks/test_checks.py",
-    "tests/contrib/celery/test_links.py",
-    "tests/contrib/celery/test_order.py",
-    "tests/doctor/test_fleet.py",
-    "tests/doctor/test_schema.py",
-    "tests/doctor/test_server.py",
-    "tests/doctor/test_upkeep.py",
-    "tests/flows/test_needed.py",
-    "tests/flows/test_parts.py",
-    "tests/lifecycle/test_interleavings.py",
-    "tests/localdb/test_crashes.py",
-    "tests/localdb/test_surroundings.py",
-    "tests/logs/test_secrets.py",
-    "tests/management/test_commands_fuzz.py",
-    "tests/operate/test_bulk.py",
-    "tests/operate/test_correct.py",
-    "tests/operate/test_tasks.py",
-    "tests/progress/test_progress.py",
-    "tests/repository/test_benchmarks.py",
-    "tests/repository/test_demo.py",
-    "tests/run/test_checkpoints.py",
-    "tests/schedules/test_model.py",
-    "tests/stats/test_stats.py",
-    "tests/steps/test_paths.py",
-    "tests/steps/test_programs.py",
-    "tests/testing/test_durable.py",
-    "tests/testing/test_simulate.py",
-    "tests/testing/test_testing.py",
-    "tests/upgrades/test_interrupted.py",
-    "tests/worker/test_suspects.py",
-)
-#: The quick tests cover the core of the queue. Like the long files, these folders run in CI and when you name them.
-#: Being listed here does not make a test rotate.
-OUTER_FOLDERS = (
-    "tests/admin/",
-    "tests/alerts/",
-    "tests/api/",
-    "tests/contrib/",
-    "tests/doctor/",
-    "tests/localdb/",
-    "tests/logs/",
-    "tests/mail/",
-    "tests/metrics/",
-    "tests/moving/",
-    "tests/repository/",
-    "tests/search/",
-    "tests/stats/",
-    "tests/upgrades/",
-)
-#: The thorough tests of these files are slow, and rarely affected by a change elsewhere. CI runs a sixth of them.
-ROTATING_FILES = (
-    "tests/admin/test_admin.py",
-    "tests/admin/test_correct.py",
-    "tests/admin/test_dead_letters.py",
-    "tests/admin/test_fleet.py",
-    "tests/admin/test_overview.py",
-    "tests/admin/test_run_by_hand.py",
-    "tests/admin/test_schedules.py",
-    "tests/admin/test_shards.py",
-    "tests/admin/test_steps.py",
-    "tests/admin/test_task_list.py",
-    "tests/admin/test_task_page.py",
-    "tests/api/test_fuzz.py",
-    "tests/api/test_input.py",
-    "tests/api/test_schemathesis.py",
-    "tests/checks/test_checks.py",
-    "tests/contrib/celery/test_links.py",
-    "tests/doctor/",
-    "tests/encoding/test_deferred_annotations.py",
-    "tests/flows/test_cost.py",
-    "tests/lifecycle/test_plans.py",
-    "tests/lifecycle/test_scale.py",
-    "tests/localdb/",
-    "tests/management/test_commands_fuzz.py",
-    "tests/metrics/test_metrics.py",
-    "tests/operate/test_correct.py",
-    "tests/operate/test_tasks.py",
-    "tests/processes/test_awkward_values.py",
-    "tests/processes/test_clocks.py",
-    "tests/processes/test_commands.py",
-    "tests/processes/test_commands_outage.py",
-    "tests/processes/test_deploy.py",
-    "tests/processes/test_django.py",
-    "tests/processes/test_metrics.py",
-    "tests/processes/test_pooler.py",
-    "tests/processes/test_postgresql.py",
-    "tests/processes/test_projects.py",
-    "tests/processes/test_shards.py",
-    "tests/processes/test_side_by_side.py",
-    "tests/processes/test_tracing.py",
-    "tests/repository/test_benchmarks.py",
-    "tests/repository/test_demo.py",
-    "tests/repository/test_second_tries.py",
-    "tests/search/test_plans.py",
-    "tests/search/test_search.py",
-    "tests/stats/test_stats.py",
-    "tests/testing/test_durable.py",
-    "tests/testing/test_testing.py",
-    "tests/upgrades/test_corrections.py",
-    "tests/upgrades/test_held.py",
-    "tests/upgrades/test_history.py",
-    "tests/upgrades/test_interrupted.py",
-    "tests/upgrades/test_lock.py",
-    "tests/upgrades/test_steps.py",
-    "tests/upgrades/test_waiting.py",
-)
 #: Measuring coverage makes a process start more slowly. These tests start many, which add little coverage.
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
 #: Saving the measurements of three processes can take longer than this test waits for their exit.
@@ -174,21 +45,11 @@ UNMEASURED_PROCESSES += (
     "tests/processes/test_children.py::test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot",
     "tests/processes/test_children.py::test_the_worker_exits_with_a_reason_if_children_cannot_start",
 )
-#: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
-QUICK_CASES = 5
 
 
 def pytest_collection():
     """Pause the garbage collector, because collecting tests creates millions of objects and hardly any garbage."""
     gc.disable()
-
-
-def pytest_ignore_collect(collection_path, config):
-    """Do not import the long files for a run that would leave out all their tests."""
-    name = collection_path.relative_to(config.rootpath).as_posix()
-    is_quick = _is_whole_suite(config) and config.option.markexpr.startswith("(promise or not thorough) and not slow")
-    is_outer = f"{name}/" in OUTER_FOLDERS and name != "tests/upgrades"  # that folder has tests marked `promise`
-    return (is_quick and (is_outer or name in (*LONG_FILES, "tests/browser"))) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -200,41 +61,6 @@ def pytest_make_collect_report(collector):
         start = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
         report.result = report.result[start:] + report.result[:start]
     return report
-
-
-def _is_whole_suite(config):
-    return config.args == config.getini("testpaths") and "fast" not in config.option.markexpr
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config, items):
-    """Mark the slower tests as `thorough`, so that only CI runs them. Tests marked `promise` always run."""
-    is_whole_suite, cases = _is_whole_suite(config), defaultdict(list)
-    for item in items:
-        if STARTERS & set(item.fixturenames) or (is_whole_suite and item.nodeid.startswith(LONG_FILES)):
-            item.add_marker("thorough")
-        elif not item.get_closest_marker("thorough") and not item.get_closest_marker("slow"):
-            cases[item.nodeid.partition("[")[0]].append(item)
-    for group in cases.values():
-        for item in sorted(group, key=lambda case: crc32(case.nodeid.encode()))[QUICK_CASES:]:
-            item.add_marker("extra_case")
-            if is_whole_suite:
-                item.add_marker("thorough")
-    _mark_rotating(items)
-    _mark_outer(items, is_whole_suite)
-
-
-def _mark_outer(items, is_whole_suite):
-    for item in items:
-        if is_whole_suite and item.nodeid.startswith(OUTER_FOLDERS):
-            item.add_marker("thorough")
-
-
-def _mark_rotating(items):
-    for item in items:
-        is_thorough = item.get_closest_marker("thorough") and not item.get_closest_marker("promise")
-        if is_thorough and item.nodeid.startswith(ROTATING_FILES):
-            item.add_marker("rotating")
 
 
 def pytest_collection_finish():

@@ -1,17 +1,16 @@
 # shellcheck shell=bash
-# The checks that need no tests: lint, types, imports, the package, the manual and the workflows.
+# The stage of the checks that need no tests: lint, types, imports, the package, the manual and the workflows.
 
-checks() {
-  if [[ -x .venv/bin/ruff ]]; then
+stage_checks() {
+  if has tools; then
     step "ruff check" .venv/bin/ruff check
     step "ruff format" .venv/bin/ruff format --check
-    step "mypy" nice .venv/bin/mypy
-    step "types of examples" nice .venv/bin/pytest -q -n 0 -m slow tests/static_types
+    step "mypy" .venv/bin/mypy
     step "lint-imports" .venv/bin/lint-imports pyproject.toml .ci/celery-imports.toml
     step "package" .ci/package "$work/dist"
-    step "docs: site" nice .venv/bin/sphinx-build -q -W -b html docs build/docs
+    step "docs: site" .venv/bin/sphinx-build -q -W -b html docs build/docs
   else
-    not_run+=("lint, format, types, imports, package, site, tox: the tools could not be installed")
+    not_run+=("lint, format, types, imports, package, site: the tools could not be installed")
   fi
   step "docs" .venv/bin/python docs/generate.py --check
   step "makemigrations" .venv/bin/python manage.py makemigrations --check --dry-run
@@ -26,13 +25,4 @@ checks() {
 # actionlint also passes the commands in the workflows to shellcheck.
 lint_workflows() {
   micromamba create -q -y -p "$work/actionlint" -c conda-forge actionlint shellcheck && PATH=$work/actionlint/bin:$PATH actionlint
-}
-
-# Check the files in deploy/. The README's tests have skipped this, because the linters were not installed yet.
-deploy() {
-  if [[ -x .venv/bin/uv ]] && prepare "deploy: tools" install_deploy_tools; then
-    step "deploy" .venv/bin/pytest -q -rs -m "not slow" tests/processes/test_deploy.py
-  else
-    not_run+=("the linters of deploy/: they could not be installed")
-  fi
 }

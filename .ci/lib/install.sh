@@ -34,7 +34,7 @@ optimized() {
 
 programs() {
   if [[ $(id -u) == 0 ]] && command -v apt-get >/dev/null; then
-    prepare "programs" install_programs
+    step "install programs" install_programs
   fi
   local program
   for program in $PROGRAMS; do
@@ -47,7 +47,7 @@ install_programs() {
   apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $PROGRAMS >/dev/null
 }
 
-install_as_the_readme_says() { "$python" -m venv .venv && .venv/bin/pip install -q -e '.[test]'; }
+install_as_the_readme_says() { "$python" -m venv --clear .venv && .venv/bin/pip install -q -e '.[test]'; }
 
 install_tools() {
   .venv/bin/pip install -q uv && .venv/bin/uv pip install -q --python .venv/bin/python --group lint --group matrix --group docs --group bench

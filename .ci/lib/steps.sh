@@ -1,19 +1,14 @@
 # shellcheck shell=bash
 # Runs the steps of CI, records their results, and prints the report at the end.
 
-STEP_MINUTES=35
-names=() results=() seconds=() not_run=() expired=() passed=0 failed=0 skipped=0
+STEP_MINUTES=55
+names=() results=() seconds=() not_run=() expired=() failures=() passed=0 failed=0 skipped=0
 
 # step NAME COMMAND...
-# Run the command, show its output, and record its result. Skip it if it has passed in an earlier run of --all.
+# Run the command, show its output, and record its result.
 step() {
   local name=$1 log=$work/log began=$SECONDS code
   shift
-  if has_passed "$name"; then
-    names+=("$name (in an earlier run)") results+=(0) seconds+=(0)
-    mapfile -t -O "${#expired[@]}" expired < <(sed -n "s|^EXPIRED $name: |$name: |p" "$record")
-    return
-  fi
   declare -F "$1" >/dev/null && set -- bash -c '"$@"' "$name" "$@"
   printf '\n=== %s\n' "$name"
   timeout --kill-after=30 "${STEP_MINUTES}m" "$@" </dev/null 2>&1 | tee "$log"
@@ -25,30 +20,26 @@ step() {
     skipped=$((skipped + $(counted skipped "$summary")))
   done < <(grep -E '^=* ?[0-9]+ (passed|failed|skipped|deselected|errors?)\b.* in [0-9.]+s' "$log")
   mapfile -t -O "${#expired[@]}" expired < <(sed -n "s|^EXPIRED |$name: |p" "$log")
+  # For each failed test, keep its heading and the first lines of its error.
+  ((code)) && mapfile -t -O "${#failures[@]}" failures < <(awk '/^_+ .* _+$/ { n = 0; print } /^E / && n++ < 4' "$log" | cut -c 1-200)
   names+=("$name") results+=("$code") seconds+=($((SECONDS - began)))
   printf -- '--- %s: %s after %d s\n' "$name" "$( ((code)) && echo "FAILED ($code)" || echo ok)" $((SECONDS - began))
-  ((code)) || { echo "$name" && sed -n "s|^EXPIRED |&$name: |p" "$log"; } >>"$record"
   return "$code"
 }
 
-has_passed() { grep -qsxF "$1" "$record"; }
-
-# Like `step`, but never skipped, because later steps depend on it.
-prepare() { record=/dev/null step "$@"; }
-
-# in_background COMMAND...
-# Start the command now. To get its result, call `step NAME wait_for_background` later.
-in_background() {
-  rm -f "$work/background.code"
-  # The command must time out before the step that waits for it does.
-  { timeout --kill-after=30 "$((STEP_MINUTES - 1))m" "$@"; echo $? >"$work/background.code"; } </dev/null >"$work/background.log" 2>&1 &
+# has TOOLS
+# Run `install_TOOLS` unless an earlier stage has, and return whether it has worked.
+declare -A installed=()
+has() {
+  if [[ ! -v installed[$1] ]]; then
+    step "install ${1/_/ }" "install_$1"
+    installed[$1]=$?
+  fi
+  return "${installed[$1]}"
 }
 
-wait_for_background() {
-  until [[ -s $work/background.code ]]; do sleep 1; done
-  cat "$work/background.log"
-  return "$(<"$work/background.code")"
-}
+# is_one_of WORD WORD...
+is_one_of() { grep -qxF -e "$1" <(printf '%s\n' "${@:2}"); }
 
 # counted WORD TEXT
 # Print the number before the word in pytest's summary line, or 0.
@@ -66,6 +57,7 @@ report() {
     printf '%-7s %5d s  %s\n' "$( ((results[index])) && echo FAILED || echo ok)" "${seconds[index]}" "${names[index]}"
   done
   printf '%d of %d steps failed, %d s\n' "$bad" "${#names[@]}" "$SECONDS"
+  ((${#failures[@]})) && printf '\n=== FAILED TESTS\n' && printf '%s\n' "${failures[@]:0:40}"
   printf '\n=== WAITS THAT RAN OUT\n'
   ((${#expired[@]})) && printf '%s\n' "${expired[@]}" || echo "none"
   printf '\n=== NOT RUN\n'

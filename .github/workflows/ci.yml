@@ -1,11 +1,11 @@
-# Runs .ci/run. The other workflows call this one.
+# Runs the stages of .ci/run in parallel. The other workflows call this one.
 name: CI
 
 on:
   workflow_call:
     inputs:
       arguments:
-        description: The arguments of .ci/run.
+        description: Empty, or --all.
         type: string
         default: ""
 
@@ -13,9 +13,31 @@ permissions:
   contents: read
 
 jobs:
-  run:
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        shell: bash
+        run: |
+          stages=$(bash .ci/run --list ${ARGUMENTS:+"$ARGUMENTS"} | jq -Rcn '[inputs]')
+          echo "stages=$stages" >>"$GITHUB_OUTPUT"
+        env:
+          ARGUMENTS: ${{ inputs.arguments }}
+
+  stage:
+    needs: list
+    name: ${{ matrix.stage }}
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.list.outputs.stages) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
     # .ci/run installs Debian's packages, which it can only do as root. Some tests need an init process to reap children.
     container:
       image: python:3.14-bookworm
@@ -30,6 +52,6 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory '*'
-      - run: bash .ci/run ${ARGUMENTS:+"$ARGUMENTS"}
+      - run: bash .ci/run "$STAGE"
         env:
-          ARGUMENTS: ${{ inputs.arguments }}
+          STAGE: ${{ matrix.stage }}

@@ -18,7 +18,7 @@ from tests.support.admin import a_client
 from tests.support.api import Api
 from tests.support.rows import a_task
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 TASKS, SCHEDULES = "/admin/dhara/task/", "/admin/dhara/schedule/"
 BY_HAND, SCHEDULING = ("view_task", "enqueue_task"), ("view_schedule", "add_schedule", "change_schedule")

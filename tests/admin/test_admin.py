@@ -55,7 +55,7 @@ def about(sentence):
 # The page of one task
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_page_shows_payload_result_attempts_and_timeline(client):
     a_worker()
     task = a_task(
@@ -82,7 +82,7 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
     assert places == sorted(places)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("state", "columns", "sentence"),
     [
@@ -128,7 +128,7 @@ def test_parent_and_children_are_linked(client):
     assert f"{UUID(int=5)} (deleted)" in shown(client.get(page_of(orphan)))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_payload_of_5_mb_is_cut_and_the_pages_stay_below_1_mb(client):
     for _ in range(3):
         task = a_task(payload={"args": ["<&\"'" * 1_250_000], "kwargs": {}})
@@ -150,7 +150,7 @@ def test_a_hundred_attempts_are_counted_and_the_last_twenty_shown(client):
     assert "80 earlier attempts are not shown" in seen
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("payload", "part"),
     [
@@ -170,7 +170,7 @@ def test_a_payload_of_another_shape_is_shown_as_it_is(client, payload, part):
     assert client.get(LIST).status_code == 200
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_a_queue_or_a_backend_that_is_unknown_here_is_shown_and_never_imported(client, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["other"]}}
     task = a_task(State.DEAD, function="tests.app.explosive.run", queue="gone", backend="removed")
@@ -182,7 +182,7 @@ def test_a_function_a_queue_or_a_backend_that_is_unknown_here_is_shown_and_never
     assert "tests.app.explosive" not in sys.modules
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_control_characters_and_markup_in_names_are_written_out(client):
     nasty = "shop.<script>alert(1)</script>\n\x1b[31mfake\u202etxt"
     task = a_task(State.DEAD, function=nasty, queue="q\x1b\n", error_class="E\x1b\n", worker_id=WORKER)
@@ -210,7 +210,7 @@ def test_an_unknown_or_malformed_id_redirects_to_the_list(client):
 # Nobody edits
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("superuser", [False, True])
 def test_a_post_to_the_page_changes_nothing(db, superuser):
     client = a_client(*ALL, "change_task", "delete_task", "add_task", superuser=superuser)
@@ -241,7 +241,7 @@ def test_nobody_sees_a_form_an_add_or_a_delete_button(client):
 # Permissions
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("verb", VERBS)
 def test_each_action_takes_a_permission_of_its_own(db, verb):
     others = set(ALL) - {VERBS[verb]}
@@ -298,7 +298,7 @@ def test_a_button_takes_a_post_with_a_csrf_token(client):
 # Actions
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_each_changed_task_gets_a_log_entry_with_who_and_what(client):
     dead, done = a_task(State.DEAD), a_task(State.COMPLETED)
     act(client, "retry", [dead, done])
@@ -308,7 +308,7 @@ def test_each_changed_task_gets_a_log_entry_with_who_and_what(client):
     assert "Retried." in shown(client.get(reverse("admin:dhara_task_history", args=[dead.pk])))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_key_of_a_user_may_be_of_any_type(db, monkeypatch):
     client, logged = a_client(superuser=True), []
     dead, running = a_task(State.DEAD, error_class="x.E", error_fingerprint="f00"), a_task(State.RUNNING)
@@ -349,7 +349,7 @@ def test_a_bulk_action_asks_first_and_changes_nothing_before_the_answer(client):
     assert fresh(tasks[0]).state == State.PENDING
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_summary_tells_what_happened_to_each(transactional_db, other_session):
     client = a_client(*ALL)
     pending = [a_task() for _ in range(3)]
@@ -392,7 +392,7 @@ def test_the_summary_reports_each_outcome(verb, counts, expected):
     assert operations.format_summary(operations.VERBS[verb], counts) == expected
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_retry_that_is_posted_twice_changes_the_task_once(client):
     task = a_task(State.DEAD, failures=5)
     assert messages(act(client, "retry", [task])) == ["1 task retried."]
@@ -490,7 +490,7 @@ def test_a_button_is_shown_only_where_it_would_change_something(db):
 # Workers
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_worker_list_shows_status_and_running_tasks(client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
@@ -620,7 +620,7 @@ def test_a_backend_with_mistakes_does_not_hide_the_others(settings):
 # Text
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("seconds", "expected"),
     [
@@ -640,7 +640,7 @@ def test_a_span_is_short(seconds, expected):
     assert text.span(seconds) == expected
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("json", "expected"),
     [
@@ -686,7 +686,7 @@ def trail(response):
     return element, [unescape(word).strip() for word in re.split(r"<[^>]*>|&rsaquo;", inside) if word.strip()]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_every_page_has_breadcrumbs_like_djangos_own(db):
     client, task, worker = a_client(superuser=True), a_task(State.DEAD, function="shop.pay"), a_worker()
     change = BulkChange.objects.create(verb="revive", search="state:dead")

@@ -30,7 +30,7 @@ from tests.support.admin import LIST, a_client, button, messages, page_of, shown
 from tests.support.polling import until
 from tests.support.rows import a_task, ago, fresh
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 DONE = ["The task was corrected and retried."]
 

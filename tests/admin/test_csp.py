@@ -12,7 +12,7 @@ from tests.support.admin import a_client
 from tests.support.rows import a_task
 from tests.support.worker_rows import worker_row
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 TEMPLATES = sorted((Path(django_dhara.__file__).parent / "templates").rglob("*.html"))
 

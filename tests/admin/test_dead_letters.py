@@ -18,6 +18,8 @@ from django_dhara.states import State
 from tests.support.admin import GROUP, TRACE, a_client, group_of, is_not_pressed, messages, page_of, queries, shown
 from tests.support.rows import a_task, ago, an_attempt, fresh
 
+pytestmark = pytest.mark.thorough
+
 DEAD = "/admin/dhara/task/dead/"
 REFUSED = {"function": "orders.tasks.send_receipt", "error_class": "smtplib.Refused", "error_fingerprint": "f00"}
 
@@ -334,7 +336,6 @@ FROM generate_series(1, %(number)s) AS n
 """
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("before", [None, "ANALYZE dhara_task"])
 @pytest.mark.parametrize("after", [None, "ANALYZE dhara_task", "VACUUM dhara_task"])
 def test_each_query_uses_the_dead_letter_index(commits, before, after):

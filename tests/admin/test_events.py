@@ -20,6 +20,8 @@ from tests.app.tasks import add, count
 from tests.support.admin import a_client, is_not_pressed, messages, shown
 from tests.support.rows import a_task, ago
 
+pytestmark = pytest.mark.thorough
+
 LIST = "/admin/dhara/event/"
 KEPT = Topic("order.placed", keep=timedelta(days=30))
 NASTY = '<script>alert("x")</script>'

@@ -30,6 +30,8 @@ from tests.support.plans import (
 )
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead
 
+pytestmark = pytest.mark.thorough
+
 LIST, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
 ALL = ("view_task", "view_queue", "pause_queue", "view_worker", "drain_worker", "view_stacks")
 #: A moment that has just been, on a machine that may be busy.
@@ -53,7 +55,7 @@ def worker_page(worker, verb="change"):
 # The list of queues
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_list_has_every_queue_that_is_known_from_anywhere(client, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["configured"]}}
     a_task(queue="waiting")
@@ -66,7 +68,7 @@ def test_the_list_has_every_queue_that_is_known_from_anywhere(client, settings):
     assert names == ["configured", "paused once", "running", "served", "suspected", "waiting"]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     a_worker(queues=["mail"])
     for seconds in (40, 20):
@@ -151,7 +153,7 @@ def test_numbers_lead_to_their_tasks_for_those_who_may_see_them(client):
 # The page of a queue
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_queue_page_shows_workers_counts_functions_and_charts(client):
     an_afternoon()
     a_crew()
@@ -190,7 +192,7 @@ def test_any_name_has_a_page_a_pause_and_a_resume(client, queue):
 # Pause and resume
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_pause_shows_its_time_and_user(client):
     a_task(queue="mail")
     response = client.post(queue_page("mail", verb="pause"), {"list": "1"}, follow=True)
@@ -319,7 +321,7 @@ def test_the_task_list_and_task_page_show_a_pause(client):
 # Workers
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_worker_list_shows_slots_memory_and_runs(client):
     worker = a_worker(memory_bytes=210_000_000, concurrency=2)
     for _ in range(3):
@@ -398,7 +400,7 @@ def test_overview_links_list_exactly_the_workers_that_it_mentions(client):
     assert "2 workers are lost" in seen
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_one_worker_is_drained_once_with_an_entry(client):
     worker = a_worker()
     asked = client.post(worker_page(worker, "drain"))
@@ -552,7 +554,6 @@ def test_queue_and_worker_pages_ignore_a_replica_router(client, settings):
 # What it costs
 
 
-@pytest.mark.thorough
 def test_many_queues_and_workers_cost_no_query_each(client):
     def made(page):
         with CaptureQueriesContext(connections["default"]) as found:
@@ -575,7 +576,7 @@ def test_many_queues_and_workers_cost_no_query_each(client):
 # Charts
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_sparkline_keeps_small_values_visible():
     drawn = sparkline.draw_sparkline([(1000, 0), (1, 1), (0, 0)], "runs")
     assert drawn.count("dhara-up") == 2
@@ -604,7 +605,6 @@ def plan_of(statement):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("is_analyzed", [False, True], ids=["before ANALYZE", "after ANALYZE"])
 def test_no_page_reads_more_of_a_large_table_than_it_shows(transactional_db, is_analyzed, without_statistics):

@@ -17,6 +17,8 @@ from tests.support.admin import LIST, a_client, is_not_pressed, shown
 from tests.support.admin_held import REDACTED
 from tests.support.rows import a_task, ago
 
+pytestmark = pytest.mark.thorough
+
 YES = {"confirmed": "yes"}
 
 

@@ -16,7 +16,7 @@ from tests.support.admin import a_client, messages, shown
 from tests.support.admin_limits import LIST, page_of
 from tests.support.limits import here, taken
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 NASTY = '<script>alert("x")</script>/%s_3A'
 ADD = f"default:{add.module_path}"

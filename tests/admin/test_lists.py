@@ -12,7 +12,7 @@ from django_dhara.operate import tasks
 from tests.support.admin import a_client, a_worker, shown
 from tests.support.rows import a_task
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.versions, pytest.mark.django_db]
 
 ROOT = "/admin/dhara/"
 LISTS = ["task/", "task/dead/", "queue/", "worker/", "schedule/", "event/", "limit/", "bulkchange/", "token/"]

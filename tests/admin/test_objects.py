@@ -27,7 +27,7 @@ from example_project.shop.models import Product
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
 from tests.support.admin import LIST, a_client, act, queries, shown
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 @dataclass

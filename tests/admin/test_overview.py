@@ -33,6 +33,8 @@ from tests.support.admin import a_client, second_database, shown  # noqa: F401
 from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
 from tests.support.rows import a_task, ago, ahead
 
+pytestmark = pytest.mark.thorough
+
 OVERVIEW = "/admin/dhara/"
 
 
@@ -47,7 +49,7 @@ def afternoon(db):
     a_crew()
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afternoon):
     response = client.get(OVERVIEW)
     seen = shown(response)
@@ -89,7 +91,7 @@ def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
     assert "/admin/dhara/task/dead/?function=shop.charge" in client.get(OVERVIEW).content.decode()
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_every_range_has_charts_and_an_invalid_one_falls_back_to_an_hour(client, afternoon):
     a_minute(20 * 60, completed=1), a_minute(6 * 24 * 60, completed=1)
     for key in (*stats.RANGES, "", "1 year"):

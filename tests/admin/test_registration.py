@@ -10,7 +10,7 @@ from django_dhara.models import Task
 from tests.support.new_site import run_after_start
 from tests.support.rows import a_task
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 PRELUDE = """
 from django.conf import settings

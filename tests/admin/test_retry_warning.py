@@ -16,6 +16,8 @@ from tests.app.steps import charge, echo, grow
 from tests.support.admin import LIST, a_client, shown
 from tests.support.api import Api, a_secret
 
+pytestmark = pytest.mark.thorough
+
 WARNING = "This failure has already been handled."
 
 

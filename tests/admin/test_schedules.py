@@ -20,6 +20,8 @@ from tests.app.typed import Line, describe, echo
 from tests.support.admin import a_client, is_not_pressed, messages, second_database, shown  # noqa: F401
 from tests.support.rows import a_task, ago, ahead
 
+pytestmark = pytest.mark.thorough
+
 LIST, ADD = "/admin/dhara/schedule/", "/admin/dhara/schedule/add/"
 VIEW = ("view_schedule", "view_task")
 CHANGE = ("run_schedule", "pause_schedule", "add_schedule", "change_schedule", "delete_schedule")

@@ -21,7 +21,7 @@ from tests.app.sharded import work
 from tests.support.admin import LIST, a_client, messages, shown
 from tests.support.shards import shard_schemas, shards, stored, take_down  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("shards")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shards")]
 
 OVERVIEW = "/admin/dhara/"
 

@@ -49,7 +49,7 @@ def a_site(name, *models):
 #: One with all of it, and some that show a part.
 SITES = {"ops": tuple(ADMINS), "desk": (Task,), "fleet": (Worker, Queue), "clock": (Schedule, Event)}
 urlpatterns = [*ours, *(a_site(name, *models) for name, models in SITES.items())]
-pytestmark = pytest.mark.urls(__name__)
+pytestmark = [pytest.mark.thorough, pytest.mark.urls(__name__)]
 
 
 @pytest.fixture

@@ -7,6 +7,8 @@ import pytest
 from django.contrib import admin
 from django.db import connections
 
+pytestmark = pytest.mark.thorough
+
 NOTICE = "This page needs PostgreSQL, but the database “default” uses SQLite."
 
 

@@ -17,7 +17,7 @@ from tests.support.rows import a_task, ago, ahead, an_attempt
 from tests.support.schedules import a_schedule
 from tests.support.waits import a_waiting_task
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 def a_task_shown_as(state, **columns):

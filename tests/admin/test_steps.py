@@ -21,6 +21,8 @@ from tests.support.admin import LIST, a_client, button, messages, page_of, shown
 from tests.support.rows import a_task, ago, ahead
 from tests.support.waits import a_step, a_waiting_task
 
+pytestmark = pytest.mark.thorough
+
 DAY = 86_400 + 600
 
 

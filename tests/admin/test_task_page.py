@@ -34,7 +34,7 @@ def address(name, task, *more):
 # Tracebacks
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_project_frames_are_shown_and_library_frames_are_folded():
     found = tracebacks.split_traceback(TRACE, "orders.tasks.send_receipt")
     assert [(piece.kind, piece.summary) for piece in found] == [
@@ -48,7 +48,7 @@ def test_project_frames_are_shown_and_library_frames_are_folded():
     assert not any(piece.is_open for piece in found)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("path", "is_own"),
     [
@@ -70,7 +70,7 @@ def test_frames_are_classified_as_project_or_library_by_path(path, is_own):
     assert (piece.kind == "own") is is_own
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_error_location_is_the_innermost_project_frame():
     assert tracebacks.error_location(TRACE, "orders.tasks.send_receipt") == "shop/orders/tasks.py:41, send_receipt"
     foreign = '  File "/usr/lib/python3.13/json/decoder.py", line 345, in decode\n    raise\nValueError: x'
@@ -79,7 +79,7 @@ def test_the_error_location_is_the_innermost_project_frame():
     assert tracebacks.split_traceback(foreign, "a.b")[0].is_open
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     "text", ["", "\n\n", 'File "', '  File "a", line x', "é\u202e\x00", '  File "x.py", line 3', "x" * 100_000]
 )
@@ -116,7 +116,7 @@ def test_the_page_shows_a_traceback_in_pieces(client):
 # JSON
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("text", "seen"),
     [
@@ -137,7 +137,7 @@ def test_json_is_a_tree(text, seen):
     )
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_size_of_a_json_tree_is_bounded():
     broad = json_tree.render_tree(json_tree.parse(json.dumps({f"key {n}": ["x" * 9] * 120 for n in range(1000)})))
     assert len(broad) < 400_000
@@ -236,7 +236,7 @@ def test_the_redact_hook_never_receives_truncated_arguments(client, settings, mo
 # Layout
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_page_shows_the_status_then_the_arguments_then_the_error(client):
     task = a_task(State.DEAD, payload={"args": [26], "kwargs": {}}, error_class="builtins.KeyError")
     an_attempt(task, error_class="builtins.KeyError", traceback="KeyError: 26")
@@ -246,7 +246,7 @@ def test_the_page_shows_the_status_then_the_arguments_then_the_error(client):
     assert "builtins." not in body.replace("<wbr>", "")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_times_are_shown_in_the_current_time_zone(client, settings):
     settings.TIME_ZONE = "Asia/Tokyo"
     when = datetime(2025, 3, 1, 12, tzinfo=UTC)
@@ -258,7 +258,7 @@ def test_times_are_shown_in_the_current_time_zone(client, settings):
 # Progress
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
@@ -332,6 +332,7 @@ def fragment(client, task):
     return client.get(address("answer", task, Command.objects.get().pk))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
@@ -421,6 +422,7 @@ def test_a_get_request_does_not_ask_for_a_stack(client):
     assert is_not_pressed(client, address("stack", task), address("change", task))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ages", "columns", "is_shown"),
     [

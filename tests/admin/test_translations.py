@@ -16,7 +16,7 @@ from django_dhara.states import State
 from tests.support.admin import a_client, shown
 from tests.support.minutes import a_crew, an_afternoon
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 ROOT = Path(django_dhara.__file__).parent
 LANGUAGES = sorted(path.name for path in (ROOT / "locale").iterdir())
@@ -113,7 +113,6 @@ def test_there_are_german_and_french():
     assert str(State.DEAD.label) == "Dead"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("language", "words"),
     [

@@ -82,6 +82,7 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webho
     assert webhook.posted[1]["ended"][0]["key"] == body["began"][0]["key"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_of_problem_has_a_remedy_and_a_page(kind):
     assert isinstance(wording.REMEDIES[kind](), str)
@@ -472,6 +473,7 @@ def pause():
     Queue.objects.create(backend="default", name="default", paused_at=Now())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "change", "words"),
     [
@@ -588,7 +590,7 @@ def test_workers_take_turns_to_request_each_heartbeat_url(webhook, execute, monk
         HeartbeatTurn.objects.update(requested_at=ago(700))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_sentry_does_not_learn_the_url(webhook):
     pytest.importorskip("sentry_sdk")
     code = """

@@ -1,11 +1,15 @@
 """Real workers send alerts to a real SMTP server and a real webhook."""
 
+import pytest
+
 from django_dhara.models import AlertMessage, AlertState, Minute, Schedule, Task, Worker
 from tests.app import tasks
 from tests.support.mail import parse
 from tests.support.polling import until
 from tests.support.rows import a_task, ago
 from tests.support.schedules import a_schedule
+
+pytestmark = pytest.mark.thorough
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.alerts.settings"}
 

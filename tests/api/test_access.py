@@ -30,7 +30,7 @@ from tests.support.api_calls import (
     scene,  # noqa: F401
 )
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
 def test_every_address_is_in_the_table():

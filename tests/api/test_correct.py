@@ -25,6 +25,8 @@ from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 REDACT = {"REDACT": "tests.app.corrected.hide_card"}
 
 

@@ -25,6 +25,8 @@ from tests.support.api_calls import CALLS, WRITES, call, csrf, in_a_thread, scen
 from tests.support.effort import some
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 #: The queues that the calls in `CALLS` touch, and one that they do not.
 OWN, FOREIGN = ("default", "mail", "paused"), ("other",)
 #: The call succeeds, but neither shows nor changes any row of the `scene` fixture.
@@ -80,7 +82,6 @@ def test_every_route_has_a_decision():
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.thorough
 def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
     """Tries the required scope with each list of queues, all other scopes together, and a sample of the other pairs."""
     needed = tuple(CALLS[name][3].split())
@@ -102,7 +103,6 @@ def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.thorough
 def test_a_user_needs_each_of_the_permissions(site, name):
     needed = set(CALLS[name][4])
     everything = {permission for each in CALLS.values() for permission in each[4]}

@@ -20,7 +20,7 @@ from tests.support.logs import a_warning
 PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 ADD = "tests.app.tasks.add"
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def test_a_new_task_is_answered_with_201_its_row_and_its_address(api):

@@ -16,6 +16,8 @@ from tests.support.api_calls import CALLS
 from tests.support.effort import examples
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 fuzzed = examples(10)
 
 #: Values that often break a parser, a driver or a database, and that random generation rarely finds.
@@ -79,7 +81,6 @@ def path_of(name):
     return CALLS[name][1].format(pending=found.get("PENDING"), dead=found.get("DEAD"), change=change)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", CALLS)
 @examples(4)
 @given(

@@ -14,6 +14,8 @@ from tests.support.admin_held import REDACTED
 from tests.support.api import Api, a_secret, a_session, problem, rows
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 ECHO = {"type": echo.module_path}
 
 

@@ -13,6 +13,8 @@ from django_dhara.models import Task
 from example_project.shop import tasks as shop
 from tests.support.api import BASE, a_secret
 
+pytestmark = pytest.mark.thorough
+
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 #: The examples of the reference continue those of the guide.
 PAGES = ["howto/http-api.md", "reference/http-requests.md"]

@@ -10,6 +10,8 @@ from tests.support.api import BASE, problem, rows
 from tests.support.api_calls import CALLS, NEW, call, scene  # noqa: F401 - a fixture
 from tests.support.api_routes import ROUTES, fields_of
 
+pytestmark = pytest.mark.thorough
+
 CHANGING = [name for name in ROUTES if CALLS[name][0] != "GET"]
 KEY = {"Idempotency-Key": "order-42"}
 

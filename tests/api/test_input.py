@@ -17,6 +17,8 @@ from tests.support.api import problem, rows
 from tests.support.api_calls import CALLS, NEW, scene  # noqa: F401 - a fixture
 from tests.support.api_routes import ROUTES, fields_of
 
+pytestmark = pytest.mark.thorough
+
 TEXTS = [
     "a\0b",
     filters.encode_cursor("a\0b"),
@@ -40,7 +42,6 @@ def requests_of(name, text, ids):
 
 
 @pytest.mark.parametrize("name", ROUTES)
-@pytest.mark.thorough
 def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
     for text in TEXTS:
         for path, sent in requests_of(name, text, scene):
@@ -86,7 +87,6 @@ def test_a_field_of_a_bulk_enqueue_is_not_ignored_in_the_url(api, scene):
 
 @pytest.mark.parametrize("model", [Event, Schedule, Queue, Limit])
 @pytest.mark.parametrize("key", ["default:a%00b", "a%00b:name", "a%2500b:name", "1%00", "1@a%00b"])
-@pytest.mark.thorough
 def test_nul_in_an_address_of_the_admin_finds_nothing(db, model, key):
     client, page = a_client(superuser=True), admin.site.get_model_admin(model)
     routes = [str(each.pattern) for each in page.get_urls() if isinstance(each, URLPattern)]

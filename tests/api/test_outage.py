@@ -7,7 +7,7 @@ from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import CALLS, in_a_thread
 from tests.support.processes import free_port
 
-pytestmark = pytest.mark.usefixtures("commits")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits")]
 
 
 @pytest.mark.parametrize("name", ["enqueue_task", "list_tasks", "list_queues", "get_stats", "cancel_task"])

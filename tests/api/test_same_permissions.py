@@ -15,6 +15,8 @@ from tests.support.api import Api, problem, rows
 from tests.support.api_calls import CALLS, CORRECTION, NEW, WRITES, scene  # noqa: F401 - a fixture
 from tests.support.rows import a_task, ago
 
+pytestmark = pytest.mark.thorough
+
 REQUESTS = {name: CALLS[name] for name in WRITES}
 REQUESTS["correct_from_step"] = ("POST", "/tasks/{dead}/correct", {**CORRECTION, "from_step": "ship"}, "", [])
 SCHEDULE = {"name": "new", "cron": "@daily", "overlap": "skip", "missed": "1", "jitter": "0"}

@@ -20,7 +20,7 @@ from tests.support.api import BASE, Api, a_secret, problem, rows
 from tests.support.api_calls import CALLS, WRITES, call, scene  # noqa: F401
 from tests.support.effort import some
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 urlpatterns = [
     path("dhara/", include("django_dhara.api.urls")),
@@ -171,7 +171,6 @@ def raising(*args, **kwargs):
     raise RuntimeError("nobody foresaw this")
 
 
-@pytest.mark.thorough
 def test_a_token_never_appears_in_logs_mails_or_sentry_events(scene, leaks, settings):
     settings.DHARA = {**settings.DHARA, "API_FAILURES_PER_MINUTE": 3}
     revoked = tokens.create("revoked", ["read"])
@@ -195,7 +194,6 @@ def test_a_token_never_appears_in_logs_mails_or_sentry_events(scene, leaks, sett
     assert leaks.mails.sent
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("where", ["token", "digest", "view"])
 @pytest.mark.parametrize("kind", ["api", "settings"])
 def test_a_token_never_appears_in_error_reports(scene, leaks, monkeypatch, where, kind):

@@ -12,6 +12,8 @@ from tests.app.sharded import work
 from tests.support.api import Api, a_secret, problem
 from tests.support.shards import SHARDS, shard_schemas, shards, stored, take_down  # noqa: F401
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def api(shards):

@@ -14,6 +14,8 @@ from tests.support.api import Api, a_secret, problem
 from tests.support.api_calls import CALLS, NEW, call, scene  # noqa: F401 - a fixture
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 TENANT = "0198C5F2-ABCD-7000-8000-00000000000F"
 
 

@@ -9,7 +9,7 @@ from django_dhara.states import State
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import WORKER, fresh
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 def test_an_operator_retries_a_dead_task(browse, shop, picture):

@@ -5,7 +5,7 @@ import pytest
 from django_dhara.api.openapi import document, operations, schemas
 from tests.support.browser import LOOKS, WIDE
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 PAGE, BASE = "/dhara/api/v1/docs", "/dhara/api/v1/"
 

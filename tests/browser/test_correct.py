@@ -10,7 +10,7 @@ from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import a_task, ago, an_attempt
 from tests.support.waits import a_step
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)

@@ -12,7 +12,7 @@ from tests.support.browser_fleet import (
 )
 from tests.support.rows import a_task, ago
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 QUEUES, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
 

@@ -8,7 +8,7 @@ from tests.app.steps import echo
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import WORKER, a_task, ago, ahead
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 def an_import(size):

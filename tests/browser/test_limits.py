@@ -6,7 +6,7 @@ from django_dhara.models import Override
 from tests.support.admin_limits import LIST, page_of
 from tests.support.browser import LOOKS, WIDE
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 @pytest.mark.slow

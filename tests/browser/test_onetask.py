@@ -14,7 +14,7 @@ from tests.browser.shop import TRACEBACK
 from tests.support.browser import LOOKS, NARROW, WIDE
 from tests.support.rows import WORKER, a_task, ago, an_attempt
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 STACK = """  File "/usr/lib/python3.13/threading.py", line 1012, in run
     self._target(*self._args, **self._kwargs)

@@ -16,7 +16,7 @@ from example_project.shop.models import Product
 from tests.app.steps import charge, echo
 from tests.support.browser import LOOKS, WIDE
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 HTMX_PAGE = """{% load dhara_progress %}<!doctype html><title>htmx</title>
 <meta name="htmx-config" content='{"includeIndicatorStyles": false}'><script src="/htmx.js"></script>

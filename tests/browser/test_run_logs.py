@@ -7,7 +7,7 @@ from tests.support.browser import LOOKS, WIDE
 from tests.support.logs import a_log
 from tests.support.rows import a_task, ago, an_attempt
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 TRACEBACK = """Traceback (most recent call last):
   File "/app/shop/tasks.py", line 31, in ship

@@ -8,7 +8,7 @@ from tests.app.tasks import count
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import ago
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 SCHEDULES, EVENTS = "/admin/dhara/schedule/", "/admin/dhara/event/"
 

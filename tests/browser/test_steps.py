@@ -10,7 +10,7 @@ from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import a_task, ago
 from tests.support.waits import a_step, a_waiting_task
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 def an_order():

@@ -8,7 +8,7 @@ from django_dhara.testing import run_all
 from tests.app.by_hand import of_every_type, ship
 from tests.support.browser import LOOKS, WIDE
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 TASKS = "/admin/dhara/task/"
 

@@ -16,7 +16,7 @@ from tests.support.browser import LOOKS, NARROW, WIDE
 from tests.support.polling import until
 from tests.support.rows import a_task, ago, an_attempt, fresh
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 LIST = "/admin/dhara/task/"
 

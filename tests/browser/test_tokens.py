@@ -8,7 +8,7 @@ from django_dhara.models import Token
 from tests.support.browser import LOOKS, WIDE
 from tests.support.rows import ago
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 LIST, ADD = "/admin/dhara/token/", "/admin/dhara/token/add/"
 HOSTILE = "<script>document.title='owned'</script> \u05e9\u05dc\u05d5\u05dd"

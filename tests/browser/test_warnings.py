@@ -11,7 +11,7 @@ from tests.support.browser import LOOKS, WIDE
 from tests.support.logs import a_warning
 from tests.support.rows import ago
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.chaos.mixed.audit import Stamp
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.mark.parametrize(("xid", "is_seen"), [(9, True), (10, False), (11, True), (12, False), (14, False)])

@@ -18,7 +18,7 @@ from tests.chaos.run import run
 from tests.chaos.stage import LONG_MINUTES
 from tests.support.polling import WaitExpired
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6))
 SHORT = ("A", "B", "C")
@@ -36,11 +36,14 @@ def check(result):
     assert result.verdict.word == "pass", report.text(result)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("profile", SHORT)
 def test_nothing_is_lost_and_nothing_happens_twice(profile):
     check(run(PROFILES[profile], seed=SEED, minutes=0.5))
 
 
+@pytest.mark.thorough
+@pytest.mark.alone
 @pytest.mark.parametrize(
     ("minutes", "defaults"), [(0.2, "1.0"), (0.2, "1.1"), pytest.param(LONG_MINUTES, "1.1", marks=pytest.mark.slow)]
 )
@@ -58,13 +61,12 @@ def check_is_found(bug, minutes):
     assert found.keys() & rules, report.text(result)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", [bug for bug in FOUND_BY if bug not in MIXED])
 def test_a_planted_bug_is_found(bug):
     check_is_found(bug, minutes=1.0)
 
 
-@pytest.mark.slow
+@pytest.mark.alone  # beside other tests, the profile is too slow to exceed a rate, and would miss that bug
 @pytest.mark.parametrize("bug", MIXED)
 def test_the_mixed_profile_finds_a_planted_bug(bug):
     """It goes on until it has found its bug."""

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import OTHER, WORKER, A, B, Story
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.fixture

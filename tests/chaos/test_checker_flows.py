@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import A, B, Story
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 STEPS = {
     "succeeds": lambda story: story.ran(A),

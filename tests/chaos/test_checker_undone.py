@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import OTHER, WORKER, A, Story
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def _settles(worker):

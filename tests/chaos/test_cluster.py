@@ -11,9 +11,11 @@ from tests.chaos.cluster.network import NoNamespace, isolated
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import NotInstalled, run
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 
+@pytest.mark.slow
+@pytest.mark.alone
 def test_a_killed_leader_loses_nothing_and_every_worker_resumes():
     """Half of the processes connect through HAProxy, and the others by a list of hosts."""
     try:

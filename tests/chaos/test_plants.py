@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.thorough
+
 CODE = """
 import django
 django.setup()
@@ -14,6 +16,5 @@ for plant, _ in PLANTS.values():
 """
 
 
-@pytest.mark.thorough
 def test_each_bug_of_the_mixed_profile_can_be_planted():
     subprocess.run([sys.executable, "-c", CODE], check=True)

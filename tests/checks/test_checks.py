@@ -19,7 +19,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.tasks import registry, task
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 ROOT = Path(__file__).resolve().parents[2]
 BACKEND = "django_dhara.backend.DharaBackend"

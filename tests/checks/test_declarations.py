@@ -13,7 +13,7 @@ from django_dhara.events import topics
 from django_dhara.events.topics import on
 from django_dhara.tasks import registry, task
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 IMMEDIATE = f"{'django.tasks' if django.VERSION >= (6, 0) else 'django_tasks'}.backends.immediate.ImmediateBackend"
 

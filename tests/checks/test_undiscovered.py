@@ -11,7 +11,7 @@ from django_dhara.conf import project
 from django_dhara.events import topics
 from django_dhara.tasks import discovery, registry
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 SCHEDULE = "from django_dhara import task\n@task(schedule=60)\ndef job(): ...\n"
 

@@ -18,7 +18,7 @@ from django_dhara.tasks import registry
 from django_dhara.testing import fire, run_all
 from tests.app.listed_commands import closed, rehearse, twice
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.fixture(autouse=True)

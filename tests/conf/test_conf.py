@@ -9,7 +9,7 @@ from django.core.management import get_commands, load_command_class
 
 from django_dhara import conf
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 NUMBERS = [name for name, option in conf.OPTIONS.items() if "at_least" in option.metadata]
 WHOLE = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, int)]
@@ -26,6 +26,7 @@ def problems(**given):
     return list(conf.find_problems("default", {name.upper(): value for name, value in given.items()}, {}))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NUMBERS)
 @pytest.mark.parametrize("value", NO_NUMBERS + OUT_OF_BOUNDS, ids=lambda value: type(value).__name__)
 def test_numeric_options_refuse_non_numbers_and_out_of_range_values(name, value):

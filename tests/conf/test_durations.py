@@ -26,7 +26,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks.recurrence import Options
 from tests.app.tasks import add
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 FAILURE = ValueError(), SimpleNamespace(attempts=1)
 

@@ -7,7 +7,7 @@ import pytest
 from tests.moving.shop import needs
 from tests.support.moving import shop  # noqa: F401
 
-pytestmark = [pytest.mark.peers, needs("django_tenants")]
+pytestmark = [pytest.mark.thorough, pytest.mark.peers, needs("django_tenants")]
 
 SETTINGS = """
 INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", *INSTALLED_APPS]

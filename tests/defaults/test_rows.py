@@ -7,6 +7,8 @@ import pytest
 from django_dhara.conf.defaults import ROWS, VERSIONS
 from django_dhara.testing import run_all
 
+pytestmark = pytest.mark.thorough
+
 
 class Site:
     """A project with one set of defaults. `runner` is "worker", or "database" or "memory" for `run_all()`."""

@@ -6,6 +6,8 @@ from django_dhara.conf import Options
 from django_dhara.health.connection_limits import count_for_coroutines
 from django_dhara.lifecycle import QueueSelection
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 WORKER = """INSERT INTO dhara_worker
     (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, lease_seconds)
     VALUES (gen_random_uuid(), 'default', 'one', 'here', 1, '1.0.0', '{queues}', '[]', 10, 30)"""

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 PARTITIONS = (
     'CREATE TABLE pg_dist_partition (logicalrelid regclass, partmethod "char", repmodel "char", colocationid int)'
 )

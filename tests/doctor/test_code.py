@@ -11,6 +11,8 @@ from tests.app.models import Parcel
 from tests.app.typed import Color, describe, echo
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.postgresql
+
 
 def test_lists_each_function_and_fails(commits, monkeypatch):
     monkeypatch.setenv("COLUMNS", "120")

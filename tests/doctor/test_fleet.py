@@ -5,6 +5,8 @@ import pytest
 from tests.support.doctor import worker  # noqa: F401
 from tests.support.polling import until
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 
 @pytest.fixture
 def waits(patient):

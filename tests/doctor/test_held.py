@@ -1,7 +1,11 @@
 """The doctor's checks of limits and flows, and of their tables."""
 
+import pytest
+
 from tests.app.limited import render
 from tests.support.doctor import worker
+
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
 __all__ = ["worker"]
 

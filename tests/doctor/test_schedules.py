@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.doctor import worker
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 __all__ = ["worker"]
 
 

@@ -3,11 +3,13 @@
 import psycopg
 import pytest
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 TASK = """INSERT INTO dhara_task (id, backend, queue, function, payload, idempotency_key)
           VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{}', 'same')"""
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("change", "id_", "what"),
     [

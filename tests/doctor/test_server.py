@@ -14,8 +14,10 @@ from tests.support.doctor import an_alias
 from tests.support.polling import until
 from tests.support.processes import free_port
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
-@pytest.mark.fast
+
+@pytest.mark.versions
 def test_a_healthy_database_yields_nothing(patient):
     assert patient.is_well()
 

@@ -7,7 +7,7 @@ from django_dhara.management import flags
 from tests.app.sharded import work
 from tests.support.shards import shard_schemas, shards  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("shards")
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql, pytest.mark.usefixtures("shards")]
 
 
 def test_reports_tasks_that_were_enqueued_before_their_backend_became_sharded():

@@ -24,6 +24,8 @@ from tests.support.rows import a_task, ago
 from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 execute = sql.on("default")
 
 

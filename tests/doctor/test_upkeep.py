@@ -7,13 +7,14 @@ from django_dhara.doctor import Limits, examine
 from tests.support.doctor import an_alias
 from tests.support.polling import until
 
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+
 TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
     SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{"args": [1], "kwargs": {{}}}}'
     FROM generate_series(1, {})"""
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
 def test_reports_dead_rows_that_are_not_vacuumed(patient):
     patient.does(TASKS.format(9000), "ANALYZE dhara_task", "DELETE FROM dhara_task")
     dead = "SELECT n_dead_tup >= 9000 FROM pg_stat_user_tables WHERE relname = 'dhara_task'"
@@ -24,7 +25,6 @@ def test_reports_dead_rows_that_are_not_vacuumed(patient):
     until(lambda: patient.is_well_now())
 
 
-@pytest.mark.thorough
 def test_reports_many_inserts_since_the_last_vacuum(patient):
     patient.does("VACUUM dhara_attempt")
     patient.does("""INSERT INTO dhara_attempt (task_id, lease, number, worker_id, started_at, ended, error_class)
@@ -36,7 +36,6 @@ def test_reports_many_inserts_since_the_last_vacuum(patient):
     until(lambda: patient.is_well_now())
 
 
-@pytest.mark.thorough
 def test_reports_a_bloated_ready_index(patient):
     patient.does(TASKS.format(20_000))
     assert patient.is_well_now(small_index_bytes=1e5, overdue_vacuums=1e9, ready_seconds=60)

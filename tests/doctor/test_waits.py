@@ -1,3 +1,6 @@
+import pytest
+
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 """The doctor's checks of durable tasks."""
 
 

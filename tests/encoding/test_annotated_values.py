@@ -26,7 +26,7 @@ from django_dhara.steps import values
 if TYPE_CHECKING:
     from collections.abc import Sequence  # noqa: F401
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 LIMIT = {"max_bytes": 10**6}
 
 

@@ -25,7 +25,7 @@ from tests.support.api import Api, a_secret, problem
 from tests.support.polling import until
 from tests.support.servers import crew, database  # noqa: F401
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
 
 BASES = """
 from decimal import Decimal as Money

@@ -36,7 +36,7 @@ from django_dhara.encoding.payload import (
 )
 from django_dhara.errors import DharaError, PayloadError, PayloadTooLarge, PayloadTypeError
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 MB = 1_000_000
 
@@ -446,6 +446,7 @@ def test_a_hash_is_the_same_in_every_process_and_release():
     assert canonical_hash(encoded(1, b="é")).hex() == "9d52494cfb2069b22ef172e1321d9521"
 
 
+@pytest.mark.thorough
 @given(st.dictionaries(texts, values, max_size=3))
 def test_a_row_that_was_read_back_hashes_like_the_call(kwargs):
     try:
@@ -893,6 +894,7 @@ def test_a_bad_name_is_refused_with_the_name_of_the_argument(value, error, says)
     assert says in str(caught.value)
 
 
+@pytest.mark.thorough
 def test_the_modules_need_no_settings_and_load_no_model():
     code = (
         "import sys, django_dhara.encoding.payload, django_dhara.retry; from django.conf import settings;"

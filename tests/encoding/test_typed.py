@@ -38,7 +38,7 @@ from django_dhara.run.cutoff import _STOP_ERRORS
 from tests.app.models import Note, Parcel, Seat
 from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 ID = UUID("0193a1b2-0000-7000-8000-000000000001")
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -121,6 +121,7 @@ def through_postgresql(text):
         return cursor.execute("SELECT %s::jsonb::text", [text]).fetchone()[0]
 
 
+@pytest.mark.thorough
 @pytest.mark.django_db
 @settings(derandomize=True, max_examples=400, deadline=None, database=None)
 @given(VALUES)

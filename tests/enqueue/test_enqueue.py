@@ -61,6 +61,8 @@ from tests.support.rows import a_task, ago, an_attempt, fresh
 from tests.support.sessions import wait
 from tests.support.verbs import look_then_insert
 
+pytestmark = pytest.mark.postgresql
+
 
 @task
 def greet(name="", *, loudly=False):
@@ -123,15 +125,15 @@ def write(text):
 # ------------------------------------------------------------------------------------------------ commit and rollback
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_task_commits_with_the_row_beside_it(commits):
     with transaction.atomic():
         write("a")
     assert tasks() == notes() == ["a"]
 
 
-@pytest.mark.promise
-@pytest.mark.fast
+@pytest.mark.quick
+@pytest.mark.versions
 def test_a_task_is_rolled_back_with_the_row_beside_it(commits):
     with suppress(RuntimeError), transaction.atomic():
         result = write("a")
@@ -170,7 +172,7 @@ def test_nobody_sees_a_task_before_its_commit(commits, sessions):
     assert other.execute(count, {}) == [(1,)]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_task_enqueued_outside_a_transaction_is_committed_at_once(commits):
     result = add.enqueue(1)
     assert (result.committed, result.duplicate, result.status) == (True, False, TaskResultStatus.READY)
@@ -280,7 +282,7 @@ class InATestCase(TestCase):
 # ----------------------------------------------------------------------------------------------------- what is stored
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_call_becomes_a_row(db):
     chosen = add.using(
         priority=7, queue_name="mail", max_attempts=3, timeout=1.5, metadata={"a": [1]}, idempotency_key="k"
@@ -371,7 +373,7 @@ def test_async_code_enqueues_as_well(commits):
 # ----------------------------------------------------------------------------------------------- what can be refused
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("refused", "message"),
     [
@@ -393,8 +395,8 @@ def test_arguments_that_do_not_fit_are_refused_by_name_and_harm_no_transaction(d
     assert notes() == ["after", "before"]
 
 
-@pytest.mark.promise
-@pytest.mark.fast
+@pytest.mark.quick
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("value", "error", "path"),
     [
@@ -469,7 +471,7 @@ def test_large_arguments_are_stored(commits, size):  # E13
 # -------------------------------------------------------------------------------------------------------------- when
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_delay_counts_from_the_insert_by_the_clock_of_the_database(db):
     result = add.using(run_after=timedelta(hours=2, microseconds=3)).enqueue(1)
     row = Task.objects.get()
@@ -508,8 +510,8 @@ def test_a_delay_and_a_moment_replace_each_other(db):
 # ------------------------------------------------------------------------------------------------------- idempotency
 
 
-@pytest.mark.promise
-@pytest.mark.fast
+@pytest.mark.quick
+@pytest.mark.versions
 def test_a_replay_returns_the_task_that_is_there_and_harms_no_transaction(db):  # F06
     first = keyed("k").enqueue(1)
     Note.objects.create(text="before")
@@ -540,7 +542,7 @@ def test_a_replay_is_the_same_call_however_it_is_written(db):
     assert keyed("k").enqueue({"b": [1, 2], "a": 1}, b=3).id == first.id
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_one_key_with_other_arguments_is_an_error_that_names_both_and_harms_no_transaction(db):  # F15
     first = keyed("k").enqueue("old")
     Note.objects.create(text="before")
@@ -672,7 +674,7 @@ def test_the_race_test_detects_a_lookup_followed_by_an_insert(callers, monkeypat
         race_in_transactions(callers(50), "k")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("how", ["COMMIT", "ROLLBACK"])
 def test_the_second_of_two_racers_waits_for_the_transaction_of_the_first(callers, sessions, how):  # F07
     [second], [watcher] = callers(1), sessions(1)
@@ -748,7 +750,7 @@ def test_a_planted_bug_is_noticed(commits, other_session, monkeypatch, plant, te
 # -------------------------------------------------------------------------------------------------------------- bulks
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_results_of_a_bulk_come_in_the_order_of_its_calls(db):
     keyed("c").enqueue(2)
     calls = [add.bind(0), keyed("z").bind(1), keyed("c").bind(2), keyed("z").bind(1), greet.bind("g"), add.bind(5)]
@@ -797,7 +799,7 @@ def test_a_large_bulk_enqueue_inserts_batches_in_one_transaction(commits, quiet,
     assert len({result.id for result in results}) == Task.objects.count() == 2500
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("size", [3, 1500])
 @pytest.mark.parametrize("in_atomic", [False, True])
 def test_a_conflict_in_a_bulk_enqueues_nothing_of_it_and_harms_no_transaction(commits, size, in_atomic):
@@ -934,7 +936,7 @@ def test_a_bulk_that_meets_a_deadlock_is_tried_again_from_its_savepoint(callers)
 # --------------------------------------------------------------------------------------------- statements, connections
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_new_task_is_one_statement_and_a_replay_two(commits, quiet):
     for enqueue, statements in ((add.enqueue, 1), (keyed("k").enqueue, 1), (keyed("k").enqueue, 2)):
         with CaptureQueriesContext(connection) as queries:
@@ -1006,7 +1008,7 @@ def _done():
 # ------------------------------------------------------------------------------------------------------ other aliases
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_transaction_only_on_another_alias_gives_a_warning_at_the_call_site(database):  # F05
     database("other")
     for call in (lambda: add.enqueue(1), lambda: enqueue_many(add.bind(2))):
@@ -1092,7 +1094,7 @@ def heard():
     task_committed.disconnect(committed)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_enqueued_is_announced_at_once_and_committed_only_at_the_commit(commits, heard):
     with transaction.atomic():
         add.enqueue(1)
@@ -1169,7 +1171,7 @@ def clock(monkeypatch):
     return times
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("size", [1, 8_100, 900_000])
 def test_the_notification_is_sent_on_commit_and_holds_only_the_queue_name(ear, size):  # E13
     with transaction.atomic():

@@ -28,7 +28,7 @@ from tests.support import verbs
 from tests.support.effort import examples
 from tests.support.rows import WORKER, a_task, ago, an_ending
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 here = sql.on("default")
 words = st.text(st.characters(max_codepoint=200), max_size=4)
 scalars = st.none() | st.booleans() | st.integers() | words | st.floats()

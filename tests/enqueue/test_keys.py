@@ -239,6 +239,7 @@ def test_the_api_answers_a_canceled_key_with_409(new_defaults):
     )
 
 
+@pytest.mark.thorough
 @either_backend
 def test_only_a_replay_or_a_task_from_before_the_switch_may_repeat_a_canceled_call(switch):
     old = fan_out.using(run_after=120).enqueue()

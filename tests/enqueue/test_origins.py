@@ -46,6 +46,8 @@ from django_dhara.testing.slots import fireable_schedules
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
 
+pytestmark = pytest.mark.thorough
+
 PACKAGE = Path(django_dhara.__file__).parent
 HOUR = timedelta(hours=1)
 LATER = datetime.now(UTC) + timedelta(days=30)

@@ -20,7 +20,7 @@ from django_dhara.testing import assert_enqueued, assert_not_enqueued, assert_pu
 from tests.app.models import Note, Parcel
 from tests.app.typed import Basket, Color, Line, Point, aecho, describe, echo, untyped
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.versions, pytest.mark.django_db]
 
 BASKET = Basket([Line(Decimal("9.90"))], {uuid4(): datetime(2026, 5, 1, tzinfo=ZoneInfo("Asia/Tokyo"))})
 BACKENDS = ["backend.DharaBackend", "testing.ManualBackend", "testing.InlineBackend"]
@@ -37,7 +37,7 @@ def _no_subscribers_remain(monkeypatch):
     monkeypatch.setattr(topics, "_retained_topics", {})
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("function", [echo, aecho])
 def test_arguments_and_results_keep_their_types(each_backend, function):
     value = [BASKET, Parcel.objects.create()]

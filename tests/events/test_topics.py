@@ -99,7 +99,7 @@ def test_a_follower_of_another_backend_does_not_stop_the_settle(execute, follows
     assert settle("complete", execute, row).state is State.COMPLETED
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_an_event_is_rolled_back_with_its_transaction(db):
     with transaction.atomic():
         publish("test.placed", order_id=7)
@@ -165,7 +165,7 @@ def test_a_replay_does_not_replace_a_newer_event(commits, monkeypatch, has_run):
     assert sorted(result.return_value for result in results + run_all()) == [["coffee", "new"], ["tea", "new"]]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, monkeypatch):
     publish(KEPT, order_id=1)
     looks = []
@@ -186,7 +186,7 @@ def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, mo
     assert len(looks) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_replay_waits_for_a_publisher_in_another_thread(callers):
     [caller] = callers(1)
     publish(KEPT, order_id=1)
@@ -227,7 +227,7 @@ def test_a_replay_inside_a_transaction_is_refused(db):
         replay(KEPT, newcomer, since=timedelta(hours=1))
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_two_replays_at_once_send_each_event_once(commits):
     for number in range(20):
         publish(KEPT, order_id=number)
@@ -285,7 +285,7 @@ def complete_atomically(execute, row):
     settle_in_transaction(execute, WORKER, Ending(row.id, row.lease, Completed("1"), 1.0))
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("end", "state"),
     [
@@ -371,6 +371,7 @@ def locale_hook(settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"HOOKS": ["django_dhara.hooks.Locale"]}}}
 
 
+@pytest.mark.thorough
 def test_a_replay_has_the_context_of_each_publisher(transactional_db, locale_hook):
     for number, language in enumerate(["de", "fr", "de"]):
         with translation.override(language):

@@ -22,6 +22,8 @@ from tests.app.steps import echo
 from tests.support.flows import end, here, prune
 from tests.support.rows import WORKER
 
+pytestmark = pytest.mark.thorough
+
 SIZE = int(os.environ.get("FLOW_SIZE", "20"))
 
 _BUFFERS = "SELECT sum(pg_stat_get_blocks_fetched(oid))::bigint FROM pg_class WHERE starts_with(relname, 'dhara_')"
@@ -152,7 +154,6 @@ def no_vacuum(commits, monkeypatch):
         here(f"ALTER TABLE {table} RESET (autovacuum_enabled)", {})
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("enqueue", "story"), CASES)
 def test_ten_times_the_size_costs_at_most_fifteen_times_as_much(no_vacuum, enqueue, story):

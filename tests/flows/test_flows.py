@@ -25,10 +25,10 @@ from tests.support.flows import claim, do, end, here, now, prune, settle, states
 from tests.support.rows import ago
 from tests.support.sessions import wait
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_task_starts_after_all_its_upstreams_and_gets_their_results():
     numbers = enqueue_many(map(echo.bind, range(12)))
     last = echo.using(priority=9).enqueue({"sum": [total.using(priority=5).enqueue(numbers)], "result of": "mine"})
@@ -60,7 +60,7 @@ def test_when_says_how_the_upstreams_must_end(size, first, meanwhile, in_the_end
     assert waiters[1].reason == (None if first == "discard" else NOT_NEEDED)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("verb", ["revive", "copy"])
 def test_a_dead_upstream_holds_the_flow_until_it_is_retried(verb):
     paid = charge.enqueue()
@@ -119,7 +119,7 @@ def test_enqueue_and_cancel_advance_flows_without_a_worker(commits):
     assert states(late, waiting) == ["PENDING", "CANCELED"]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @pytest.mark.parametrize("size", [2, 12])
 def test_two_last_members_that_end_at_once_release_the_closing_task(sessions, order, size):
@@ -153,7 +153,7 @@ def test_a_late_second_release_changes_nothing(sessions):
     assert (answer.result(), states(last)) == ([], ["RUNNING"])
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("statements", [0, 1, 2])
 def test_the_sweep_releases_tasks_that_a_killed_worker_left_held(statements, monkeypatch):
     for module, name in [(sweep, "SLICE"), (links, "CHUNK"), (advance, "BATCH")]:
@@ -395,7 +395,7 @@ def test_a_member_that_exists_already_is_waited_for():
     assert closing.waits_for() == "11 of 12 done, tests.app.steps.charge is dead"
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("function", [echo, sync, echo.using(run_after=timedelta(minutes=1))])
 def test_a_task_that_has_not_started_in_time_is_canceled(function, caplog):
     result = function.using(expires=timedelta(hours=1)).enqueue(1)

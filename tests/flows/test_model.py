@@ -350,12 +350,13 @@ def play(monkeypatch):
     return play
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [int(os.environ["FLOW_SEED"])] if "FLOW_SEED" in os.environ else range(times(1)))
 def test_each_task_of_a_random_graph_runs_when_it_may_and_never_before(play, seed):
     print(play(seed))
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("module", "statement", "guard", "instead", "found"),

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.django_db
 _LOCK = "SELECT true FROM dhara_task WHERE id = %(id)s FOR UPDATE"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("verb", ["cancel", "revive", "delete"])
 @pytest.mark.parametrize("first", [0, 1])
 def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, callers, verb, first):
@@ -43,7 +43,7 @@ def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, ca
     assert changed.result() == 3
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions, callers, monkeypatch):
     (other, watcher), [operator] = sessions(2), callers(1)
     first, late = enqueue_many([echo.bind()] * 2)
@@ -65,7 +65,7 @@ def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions
     assert canceled.result() == 2
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessions, callers, monkeypatch):
     (other, watcher), (operator, waiter) = sessions(2), callers(2)
     first, late = enqueue_many([echo.bind()] * 2)

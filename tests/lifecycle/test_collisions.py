@@ -14,6 +14,8 @@ from tests.support.collisions import PARTIES, STARTS, Table, acts
 from tests.support.effort import some
 from tests.support.verbs import look_then_insert
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(scope="module")
 def _table(django_db_setup, django_db_blocker):
@@ -38,7 +40,6 @@ def collisions(first, second, how):
 
 @pytest.mark.parametrize("how", ["commit", "rollback", "snapshot"])
 @pytest.mark.parametrize("first", PARTIES)
-@pytest.mark.thorough
 def test_concurrent_operations_match_a_serial_order(table, first, how):
     for second in PARTIES:
         found = list(collisions(first, second, how))

@@ -18,6 +18,8 @@ from tests.support.rows import put, read
 from tests.support.sessions import wait
 from tests.support.verbs import PURE, SKIPPED, VERBS, told
 
+pytestmark = pytest.mark.thorough
+
 #: The two ways in which the run ends: it succeeds, or its task can be claimed again immediately.
 ENDS = ("complete", "hand back")
 START = STARTS["overdue"]

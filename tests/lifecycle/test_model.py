@@ -2,7 +2,7 @@
 
 Hypothesis generates the steps and shrinks failing sequences. To run a million steps, which takes an hour:
 
-    EFFORT=200 .venv/bin/pytest -m "not slow" tests/lifecycle/test_model.py
+    EFFORT=200 .venv/bin/pytest tests/lifecycle/test_model.py
 """
 
 import json
@@ -39,6 +39,8 @@ from tests.support.effort import examples, times
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, read
 from tests.support.verbs import PLAIN_ARROWS, PURE, told
 
+pytestmark = pytest.mark.thorough
+
 STEPS = times(3000)
 #: The steps per example, and the maximum number of unfinished tasks, which is small so that operations often collide.
 LENGTH, MAX_OPEN = 50, 5
@@ -54,7 +56,7 @@ OPERATORS = {"cancel": cancel, "revive": revive, "run_now": run_now}
 # ------------------------------------------------------------------------------------------------- the model by itself
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_model_makes_exactly_the_listed_transitions():
     cancels, budgets = (None, -200.0), ({}, {"max_attempts": 1, "lost": 2, "interrupted": 2})
     seen = set()
@@ -403,7 +405,6 @@ def stories(sessions):
 
 
 @pytest.mark.timeout(120 + STEPS / 20)
-@pytest.mark.thorough
 def test_the_queue_does_what_the_model_does(stories):
     stories(STEPS)
     print(f"{Stories.steps} steps")
@@ -451,7 +452,6 @@ def test_each_bug_can_be_planted():
     assert {text for text in texts if text not in source} == set()
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=() if bug in IN_CI else pytest.mark.slow) for bug in BUGS])
 def test_a_planted_bug_is_noticed(stories, bug):

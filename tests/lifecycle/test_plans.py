@@ -41,7 +41,7 @@ from tests.support.plans import (
 )
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, WORKER
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
 SIZES = [pytest.param(100_000, id="100k"), pytest.param(1_000_000, id="1M", marks=pytest.mark.slow)]
 FIFTY = tuple(f"queue {n}" for n in range(50))

@@ -21,10 +21,12 @@ from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, a
 from tests.support.sessions import at_once, wait
 from tests.support.verbs import VERBS, claim, prune, renew, rescue, settle
 
+pytestmark = pytest.mark.postgresql
+
 # ------------------------------------------------------------------------------------------------------- the claim
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_two_claims_at_once_share_the_tasks(sessions):
     one, two, watcher = sessions(3)
     tasks = [a_task() for _ in range(10)]
@@ -77,7 +79,7 @@ def test_claim_skips_locked_rows_without_waiting(sessions):
 # ------------------------------------------------------------------------------------------- settle against cancel
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_failure_after_a_cancel_is_not_retried(sessions):
     operator, worker, watcher = sessions(3)
     task = a_task(State.RUNNING)
@@ -132,7 +134,7 @@ def a_late_settle(late, others, verb="complete"):
     return answer
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("verb", OUTCOMES)
 def test_a_late_run_settles_nothing_once_another_run_has_the_task(sessions, verb):
     assert a_late_settle(*sessions(2), verb) == SettleResult(None, refused=True)
@@ -177,7 +179,7 @@ def test_a_run_that_is_being_settled_is_not_rescued(sessions):
     assert (fresh(task).state, fresh(task).lost) == (State.COMPLETED, 0)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_two_reapers_at_once_count_one_loss(sessions):
     one, two, watcher = sessions(3)
     tasks = [a_task(State.RUNNING, lease_until=ago(1)) for _ in range(6)]
@@ -193,7 +195,7 @@ def test_two_reapers_at_once_count_one_loss(sessions):
 # -------------------------------------------------------------------------------------------------------- renewing
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_renewal_does_not_wait_for_a_settle_that_is_not_committed(sessions):
     settler, worker, watcher = sessions(3)
     task, other = a_task(State.RUNNING), a_task(State.RUNNING)
@@ -235,7 +237,7 @@ def test_a_renewal_saves_a_lease_that_had_run_out_before_the_reaper_came(session
 # ------------------------------------------------------------------------------------------------- revive and prune
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_double_click_revives_once_in_a_hundred_rounds(sessions):
     one, two = sessions(2)
     for _ in range(100):
@@ -261,7 +263,7 @@ def copies_of(task):
     return list(Task.objects.filter(parent_id=task.id))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_copy_is_a_new_task_and_leaves_the_original_unchanged(sessions):
     [one] = sessions(1)
     options = {"queue": "mail", "priority": 3, "max_attempts": 2, "timeout": 9.0, "metadata": {"tenant": 1}}

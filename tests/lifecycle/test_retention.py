@@ -26,7 +26,7 @@ from tests.support.api import Api, a_secret
 from tests.support.flows import here
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
 
 DAY = 86_400
 BACKENDS = ["django_dhara.backend.DharaBackend", "django_dhara.testing.ManualBackend"]
@@ -348,7 +348,7 @@ def test_the_key_of_an_erased_task_still_prevents_a_duplicate(any_backend):
     assert (again.id, again.duplicate, again.erased) == (first.id, True, True)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_an_open_transaction_that_uses_the_result_prevents_erasing(sessions):
     [other] = sessions(1)
     upstream = a_finished(options={"erase": True}, function=repeat.module_path, result=1)

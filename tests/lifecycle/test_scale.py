@@ -27,7 +27,7 @@ from tests.support.polling import until
 from tests.support.rows import a_task, an_attempt
 from tests.support.verbs import claim
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.slow
 
 BACKLOG, HISTORY = 100_000, 50_000
 

@@ -31,7 +31,7 @@ from tests.support.limits import TERMS, arguments, end, here, taken
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import at_once
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
 
 RENDER = keys.Lane("default", render.module_path, 0)
 
@@ -60,7 +60,7 @@ def test_a_task_needs_capacity_under_all_its_limits():
     assert arguments(taken()) == [[7], ["a"], ["b"]]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("has_row", [False, True])
 def test_only_one_of_two_workers_gets_a_free_slot(has_row):
     enqueue_many([render.bind()] * 6)
@@ -101,7 +101,7 @@ def test_a_claim_based_on_an_outdated_read_gets_no_tasks(meanwhile):
     assert claim_limited(here, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("verb", ["fail", "time out", "snooze", "interrupt", "hand back", "rescue", "revive", "copy"])
 def test_a_requeued_task_is_held_and_frees_its_slot(verb):
     first = sync.enqueue(1)
@@ -163,7 +163,7 @@ def test_a_worker_takes_one_suspect_at_most():
     assert len(taken()) == 1
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_keys_are_served_round_robin():
     enqueue_many([mail.bind("a@large")] * 50 + [mail.bind("a@small"), mail.bind("b@small")])
     taker = LimitClaimer(QueueSelection("default"), 1)
@@ -291,7 +291,7 @@ def test_an_outage_does_not_bring_an_older_rule_back():
 def each_minute(): ...
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_rate_never_exceeds_its_burst_after_an_idle_period():
     *_, last = enqueue_many([each_minute.bind()] * 20)
     assert (len(taken()), len(taken())) == (3, 0)  # each call acts as a newly started worker

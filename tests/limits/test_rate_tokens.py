@@ -20,7 +20,7 @@ from django_dhara.models import LimitKey
 from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
 
-pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+pytestmark = [pytest.mark.versions, pytest.mark.django_db]
 
 HOUR = 3600
 

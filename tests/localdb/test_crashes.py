@@ -11,6 +11,8 @@ import pytest
 from tests.support.localdb import USER, Lab, end, heard, leave
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 QUERY = """
 from example_project.localdb import server
 import psycopg
@@ -116,7 +118,6 @@ def test_a_server_launched_by_a_killed_process_is_reused(lab):
     assert lab.postmasters() == []
 
 
-@pytest.mark.slow
 def test_waits_for_a_frozen_process_that_is_starting_the_server(empty_lab):
     first = empty_lab.spawn(USER)
     until((empty_lab.base / "lock").exists)

@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.localdb import DJANGO, leave
 
+pytestmark = pytest.mark.thorough
+
 
 def test_engine_creates_its_database_and_keeps_it(lab):
     code = DJANGO + "call_command('migrate', verbosity=0)\nfrom django.contrib.auth.models import User\n"
@@ -62,7 +64,6 @@ def test_dev_profile_keeps_commits_safe(empty_lab):
     assert empty_lab.run(DJANGO + code, LOCALDB_PROFILE="dev") == "on\n"
 
 
-@pytest.mark.slow
 def test_profiles_are_clusters_of_their_own(lab):
     code = "with connection.cursor() as c: c.execute('SHOW data_directory'); print(c.fetchone()[0])"
     there = {lab.run(DJANGO + code, LOCALDB_PROFILE=profile) for profile in ("test", "testb")}

@@ -9,6 +9,8 @@ import pytest
 from tests.support.localdb import USER, heard, leave
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 def test_last_clean_exit_stops_the_server(lab):
     first, second = lab.user(), lab.user()

@@ -12,6 +12,8 @@ from example_project.localdb.errors import LocalDatabaseError
 from example_project.localdb.place import PROJECT
 from tests.support.localdb import ROOT, leave
 
+pytestmark = pytest.mark.thorough
+
 as_root = pytest.mark.skipif(not ROOT, reason="only root can become somebody else")
 
 

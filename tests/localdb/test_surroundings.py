@@ -10,6 +10,8 @@ import pytest
 from example_project.localdb import binaries
 from tests.support.localdb import DJANGO, ROOT, Lab, leave
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize(
     "name",
@@ -105,7 +107,6 @@ def test_a_cluster_of_another_version_is_reported(lab):
     assert answer.stderr.count("\n") == 1
 
 
-@pytest.mark.thorough
 def test_cluster_is_opened_by_the_version_that_made_it(empty_lab):
     versions = {binaries.major(folder): folder for folder in binaries._candidates() if binaries._complete(folder)}
     if len(versions) < 2:

@@ -24,6 +24,8 @@ from tests.support.admin import a_client, group_of, page_of
 from tests.support.api import Api, a_secret, rows
 from tests.support.runs import a_run
 
+pytestmark = pytest.mark.thorough
+
 #: The command prints its words in capitals, so this text is in its output but not in its arguments.
 SECRET = "hunter2".upper()
 MASK, HIDE_ALL = f"{__name__}.mask", f"{__name__}.hide_all"

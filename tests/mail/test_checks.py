@@ -7,7 +7,7 @@ from django_dhara.mail.checks import check_email
 from tests.support.mail import run_once, send
 from tests.support.mail_settings import HAS_MAILERS, QUEUED
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def test_correct_settings_pass(configure):

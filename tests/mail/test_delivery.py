@@ -19,7 +19,7 @@ from django_dhara.testing import run_all
 from tests.support.mail import backend, parse, run_once, send
 from tests.support.mail_settings import HAS_MAILERS, LOCMEM
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 ANN, BOB, CY = "ann@example.com", "bob@example.com", "cy@example.com"
 
 

@@ -18,7 +18,11 @@ from django_dhara.mail import options
 from django_dhara.testing import run_all
 from tests.support.effort import examples
 
-pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:MIMEBase attachments are deprecated")]
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.versions,
+    pytest.mark.filterwarnings("ignore:MIMEBase attachments are deprecated"),
+]
 generated = settings(examples(30), suppress_health_check=list(HealthCheck))
 
 NAMES = st.sampled_from(["a.txt", "Grüße 日本.txt", "a long name " * 9 + ".txt", "x" * 90, 'a "b"; c.txt'])

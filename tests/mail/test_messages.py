@@ -24,7 +24,7 @@ from django_dhara.testing import run_all
 from tests.support.mail import backend, parse, run_once, send
 from tests.support.mail_settings import HAS_MAILERS, LOCMEM
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 DEPRECATED = pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 WRAPPED = "real" if HAS_MAILERS else None
 

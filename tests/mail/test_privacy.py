@@ -20,6 +20,8 @@ from tests.support.api import Api, a_secret, problem
 from tests.support.mail import run_once, send
 from tests.support.observers import report_to
 
+pytestmark = pytest.mark.thorough
+
 
 def hide_recipients(function, payload):
     assert "private" not in payload

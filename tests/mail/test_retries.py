@@ -11,6 +11,8 @@ from tests.support.mail import run_once, send
 from tests.support.polling import until
 from tests.support.rows import ago
 
+pytestmark = pytest.mark.thorough
+
 ANN, BOB = "ann@example.com", "bob@example.com"
 
 

@@ -10,6 +10,8 @@ from django_dhara.models import Task as Row
 from tests.support.mail import parse
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize(
     "flags", [(), pytest.param(("--processes", "1"), marks=pytest.mark.slow)], ids=["threads", "child processes"]

@@ -31,6 +31,8 @@ from tests.support.effort import some
 from tests.support.rows import a_task
 from tests.support.servers import crew, database  # noqa: F401
 
+pytestmark = pytest.mark.thorough
+
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
 #: Extra flags that make a command exit by itself.
 WITH = {"dhara_adopt": ["--unnamed"], "dhara_reaper": ["--once"]}
@@ -111,7 +113,7 @@ def ways(words, action, places):
     if label in ("dhara_pause", "dhara_resume") and action.dest not in ("queues", "function", "limit"):
         needed = [f"--limit={API.name}"]
     marks = {
-        "marks": [pytest.mark.slow] if words[0] == "dhara_migrate" else [pytest.mark.fast] * (label in SAMPLE),
+        "marks": [pytest.mark.slow] if words[0] == "dhara_migrate" else [pytest.mark.versions] * (label in SAMPLE),
     }
     if action in places:
         at = places.index(action)
@@ -199,7 +201,6 @@ def given(monkeypatch, words, way, value, after):
 
 
 @pytest.mark.parametrize(("words", "way", "after"), CASES)
-@pytest.mark.thorough
 def test_no_option_value_causes_a_traceback_or_a_partial_write(scene, monkeypatch, words, way, after):
     wrong = []
     for kind, value in some(NASTY.items(), 2):
@@ -231,7 +232,7 @@ def amiss(code, out, err):
         yield f"forged {err[:200]!r}"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("command", ["dhara_pause", "dhara_resume"])
 def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
     before = snapshot()
@@ -241,7 +242,6 @@ def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
     assert snapshot() == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [

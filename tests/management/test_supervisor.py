@@ -8,7 +8,7 @@ import pytest
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.management import supervisor
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def test_the_pause_before_a_restart_grows_only_while_a_worker_keeps_failing(monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 from django.apps import apps
 from django.db import connection, models
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 COLUMNS = [
     (model._meta.db_table, field.column)

@@ -9,7 +9,7 @@ import pytest
 from tests.moving.shop import TIMEOUT, needs
 from tests.support.polling import until
 
-pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
+pytestmark = [pytest.mark.slow, pytest.mark.peers, needs("django_celery_beat")]
 
 #: Order ids for schedules that are due before the switch, during it, while Dhara runs, and after switching back.
 BEFORE, DURING, IN_CODE, AFTER = SCHEDULED = range(-4, 0)
@@ -153,7 +153,6 @@ def test_every_order_gets_one_receipt(start_celery, shop):
     check_receipts(shop, web, [BEFORE, DURING, IN_CODE])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_every_order_gets_one_receipt_when_switching_back_too(start_celery, shop):
     ours, web = move_in(shop, start_celery(), 1500)

@@ -10,7 +10,7 @@ import pytest
 from tests.moving.shop import TIMEOUT, Process, needs
 from tests.support.polling import until
 
-pytestmark = pytest.mark.peers
+pytestmark = [pytest.mark.slow, pytest.mark.peers]
 
 #: Order ids: immediate and delayed ones in the old release, those in the new one, and those of each on switching back.
 NOW, LATER, NEW, LEFT, BACK = range(30), range(30, 35), range(35, 40), range(40, 45), range(45, 50)

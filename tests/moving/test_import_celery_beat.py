@@ -15,6 +15,8 @@ from django_dhara.schedules.define import write_declared
 from django_dhara.tasks import registry
 from tests.moving.tables import BEAT, COLUMNS, add, column, create, dhara_import, mail, sql
 
+pytestmark = pytest.mark.thorough
+
 PAST, LATER = datetime(2020, 1, 1, 0, 7, tzinfo=UTC), datetime(2090, 1, 1, 0, 7, tzinfo=UTC)
 
 

@@ -14,6 +14,8 @@ from django_dhara.models import Schedule, Task
 from django_dhara.schedules.define import load_recurrence
 from tests.moving.tables import ORMQ, SCHEDULES, add, column, create, dhara_import, mail, sql
 
+pytestmark = pytest.mark.thorough
+
 FIRST = datetime(2090, 1, 31, 2, 15, tzinfo=UTC)
 
 
@@ -157,6 +159,7 @@ def test_a_step_with_an_open_end_stops_on_saturday():
     assert {day.isoweekday() for day in days_of(load_recurrence(Schedule.objects.get()))} == {1, 3, 5}
 
 
+@pytest.mark.slow
 @pytest.mark.peers
 @pytest.mark.parametrize(
     "line",

@@ -20,7 +20,7 @@ from tests.mutants.sample import Mutant, draw
 
 FOLDER = PROJECT / "build" / "mutants"
 SAMPLE, RESULTS, SURVEYED = FOLDER / "sample.json", FOLDER / "results.jsonl", FOLDER / "surveyed"
-PYTEST = (sys.executable, "-m", "pytest", "-q", "-m", "not slow and not chaos and not browser and not peers")
+PYTEST = (sys.executable, "-m", "pytest", "-q", "--tier", "quick,thorough")
 #: The tests that check the text of the source, rather than what it does.
 NOT_BEHAVIOR = ("tests/repository/", "tests/static_types/")
 #: The exit code of pytest if it has left out all the given tests, such as slow ones.

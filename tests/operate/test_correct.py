@@ -50,7 +50,7 @@ from tests.app.models import Book, Effect, Parcel, Shelf
 from tests.app.typed import untyped
 from tests.support.rows import a_task, ago, row
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 REDACT = {"REDACT": "tests.app.corrected.hide_card"}
 

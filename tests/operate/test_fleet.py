@@ -15,7 +15,7 @@ from django_dhara.states import State
 from tests.support.minutes import a_minute
 from tests.support.rows import a_task, ago, ahead
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def a_worker(**columns):

@@ -22,7 +22,7 @@ from example_project.localdb.place import PROJECT
 from tests.app.tasks import add
 from tests.support.rows import a_task, fresh
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.mark.parametrize("of", [lambda r: r, lambda r: r.id, lambda r: UUID(r.id)], ids=["result", "str", "uuid"])
@@ -118,6 +118,7 @@ execute_from_command_line(["manage.py", "check"])
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("module", "needs"),
     [

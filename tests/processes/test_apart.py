@@ -8,7 +8,7 @@ from tests.support.children import lives, where
 from tests.support.commands import ask
 from tests.support.polling import until
 
-pytestmark = pytest.mark.usefixtures("both_start_methods")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
 
 @pytest.mark.parametrize("name", ["obey", "aobey"])

@@ -4,15 +4,16 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
 
-@pytest.mark.fast
+
+@pytest.mark.versions
 def test_coroutines_run_side_by_side(crew, database):
     crew.start("--concurrency", "1")
     tasks = [database.add("anap", f"nap {n}", 1.0) for n in range(30)]
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 30, 10)
 
 
-@pytest.mark.slow
 def test_async_concurrency_limits_running_coroutines(crew, database):
     crew.start("--async-concurrency", "3")
     tasks = [database.add("anap", f"nap {n}", 0.3) for n in range(9)]
@@ -100,7 +101,6 @@ def test_connections_of_coroutines_are_closed(crew, database, count):  # J15
     assert database.effects("orm") == len(tasks)
 
 
-@pytest.mark.slow
 def test_one_slow_query_does_not_hold_up_other_coroutines(crew, database):  # J16
     crew.start()
     tasks = [database.add("asleep_in_database", 1.0) for _ in range(10)]

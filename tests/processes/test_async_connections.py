@@ -9,6 +9,8 @@ import pytest
 from django_dhara import cancel
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 OF_FUNCTIONS = "application_name NOT LIKE 'dhara%%' AND backend_start > (SELECT min(started_at) FROM dhara_worker)"
 ONE = {"DHARA_ASYNC_CONNECTIONS": 1, "DHARA_ASYNC_CONNECTION_WAIT_SECONDS": 600}
 POOL = {"DHARA_TEST_DATABASE": json.dumps({"OPTIONS": {"pool": {"min_size": 0, "max_size": 3}}})}

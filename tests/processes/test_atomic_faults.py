@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 ENV = {"DHARA_BACKOFF_BASE_SECONDS": 0.05, "DHARA_MAX_ATTEMPTS": 50, "DHARA_MAX_LOST": 50, "DHARA_MAX_INTERRUPTED": 500}
 WAYS = {"threads": ("--concurrency", "4"), "processes": ("--processes", "3")}
@@ -49,7 +51,7 @@ def goes_on(database, left):
     until(lambda: database.value(UNFINISHED) <= left, 60)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "threads" else SLOW) for way in WAYS])
 def test_effects_commit_once_when_workers_are_killed(crew, database, way):
     add(database, 60)
@@ -156,7 +158,6 @@ def test_effects_match_states_above_read_committed(crew, database, altered, way,
     agrees(database, completed=40)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_effects_match_states_with_short_server_timeouts(crew, database, altered, way):
     altered("statement_timeout = '300ms'")

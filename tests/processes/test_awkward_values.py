@@ -8,6 +8,8 @@ from tests.app.awkward import _RETURNED, receive
 from tests.support.polling import until
 from tests.support.processes import DJANGOS_LOGGER
 
+pytestmark = pytest.mark.thorough
+
 
 def add(database, name, *args, **columns):
     """Add a task from tests/app/awkward.py."""
@@ -44,8 +46,8 @@ STORED = {
 }
 
 
-@pytest.mark.promise
-@pytest.mark.fast
+@pytest.mark.quick
+@pytest.mark.versions
 @pytest.mark.parametrize("function", ["give", "agive"])
 def test_a_function_with_an_unstorable_result_runs_once_and_completes(crew, database, function):  # E03, E05, E17
     assert set(STORED) == set(_RETURNED)
@@ -200,7 +202,7 @@ NO_ROWS = {
 }
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_constraints_reject_values_that_would_break_every_claim(database):  # E12
     task = database.add("count", "x")
     for column, values in NO_ROWS.items():

@@ -5,7 +5,7 @@ import pytest
 from django_dhara.database.session import Busy
 from django_dhara.worker.settle.batch_size import BatchSize
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
 def said(portion, rows, most=1000):

@@ -9,6 +9,8 @@ from tests.app.stops import HOWS
 from tests.support.children import lives, where
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 #: For each way of running functions: the worker's flags, and a function that reacts to a cancel.
 WAYS = {"threads": ([], "obey"), "event loop": ([], "aobey"), "processes": (["--processes", "6"], "obey")}

@@ -14,6 +14,8 @@ from django_dhara.management import burst_rounds
 from tests.app.tasks import mark
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 #: With this variable, a command gets a real command line, which the supervisor repeats for its workers.
 REAL = {"DHARA_TEST_DEBUG": "0"}
 WORKERS = "SELECT name, queues, exclude_queues, concurrency FROM dhara_worker WHERE stopped_at IS NULL ORDER BY name"

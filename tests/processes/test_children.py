@@ -9,7 +9,7 @@ import pytest
 from tests.support.children import NO_SPLIT, cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
 
-pytestmark = pytest.mark.usefixtures("both_start_methods")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def worker(crew):
     return crew.start("--processes", "1")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_runs_in_a_child_with_its_arguments_and_result(worker, database):
     task, other = database.add("add", 2, 3), database.add("count", "here")
     until(lambda: database.states(task, other) == ["COMPLETED"] * 2)
@@ -114,7 +114,7 @@ def test_no_child_outlives_a_killed_worker(worker, database, args):
     until(lambda: not lives(child), 10)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_drain_waits_for_the_function_and_children_end_with_the_worker(worker, database, tmp_path):
     task = database.add("hold", "held", str(tmp_path / "go"))
     child = where(database, "held")

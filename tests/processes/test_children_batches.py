@@ -9,7 +9,7 @@ import pytest
 from tests.support.children import cancel
 from tests.support.polling import until
 
-pytestmark = pytest.mark.usefixtures("both_start_methods")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
 NAMES = "abcdefgh"
 #: The position of the run that misbehaves.

@@ -19,7 +19,7 @@ from example_project.localdb.place import PROJECT
 from tests.support.children import NO_SPLIT, cancel, children_of, lives, where
 from tests.support.polling import for_as_long_as, until
 
-pytestmark = pytest.mark.usefixtures("both_start_methods")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
 SLOW = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def test_a_function_that_constantly_reports_progress_is_still_notified(crew, dat
     until(lambda: database.effects("talks was told") == 1, 5)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_is_not_stopped_in_the_middle_of_a_message():
     here, there = Pipe()
     child, run, heard = Child(there), Run(*[None] * 7), []
@@ -86,7 +86,6 @@ def test_the_worker_survives_several_timeouts_at_once(crew, database):
     assert worker.lives
 
 
-@pytest.mark.slow
 def test_idle_children_that_are_killed_again_and_again_are_replaced(crew, database):  # C16
     worker = crew.start("--processes", "2")
     until(lambda: len(children_of(worker)) == 2)
@@ -229,7 +228,6 @@ def test_a_connection_opened_during_child_startup_is_also_reset_between_runs(cre
     assert database.task(second)["result"] == "public"
 
 
-@pytest.mark.slow
 def test_children_share_no_session(crew, database, asks_at_start):  # J03
     crew.start("--processes", "3", **asks_at_start)
     tasks = [database.add("queries", 5, 1000) for _ in range(60)]
@@ -268,7 +266,6 @@ def test_the_next_task_runs_after_a_child_is_killed_for_a_timeout(crew, database
     until(lambda: database.effects("after") == 1)
 
 
-@pytest.mark.slow
 def test_a_child_is_replaced_after_max_tasks_per_child(crew, database):
     worker = crew.start("--processes", "1", "--max-tasks-per-child", "2")
     tasks = [database.add("count", "counted") for _ in range(5)]

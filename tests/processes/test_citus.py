@@ -15,6 +15,8 @@ from tests.support.polling import until
 from tests.support.processes import Crew, Process
 from tests.support.servers import OwnServer
 
+pytestmark = pytest.mark.thorough
+
 #: As in tests/app/distributed.py, which only the processes import, because it subscribes to a topic.
 ROWS = 40
 SETTINGS = {

@@ -17,6 +17,8 @@ from django_dhara.worker.claim.safe_claim import SafeClaimer
 from django_dhara.worker.runs import Demand
 from tests.support.rows import WORKER, a_task, fresh
 
+pytestmark = pytest.mark.thorough
+
 ARGUMENTS = '{"args": [1], "kwargs": {}}'
 
 

@@ -10,6 +10,8 @@ from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Crew
 from tests.support.servers import an_own_server
 
+pytestmark = pytest.mark.thorough
+
 #: `wait` uses select(), because libfaketime does not support the clock that time.sleep() uses.
 WATCH = """
 import select

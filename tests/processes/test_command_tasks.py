@@ -5,6 +5,8 @@ import pytest
 from django_dhara.errors import TaskFailed
 from tests.app.listed_commands import rehearse
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 def test_a_worker_runs_commands(crew, flags):

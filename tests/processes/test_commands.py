@@ -12,6 +12,7 @@ from tests.support.commands import answer
 from tests.support.polling import for_as_long_as, until
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("flags", "env", "word"),
     [
@@ -47,7 +48,7 @@ def test_an_invalid_value_prints_one_line_and_exits_with_an_error(crew, database
     assert database.value("SELECT count(*) FROM dhara_worker") == 0
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_worker_stores_its_options_in_its_row(crew, database):
     env = {"DHARA_CONCURRENCY": 7, "DHARA_QUEUES": "a, b", "DHARA_LEASE_SECONDS": 3}
     worker = crew.start("--name", "the first", "--concurrency", "3", **env)
@@ -58,7 +59,7 @@ def test_a_worker_stores_its_options_in_its_row(crew, database):
     worker.says("Worker the first stopped.")
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_worker_serves_its_queues_and_no_others(crew, database):
     named = [database.add("count", queue, queue=queue) for queue in ("mail", "slow", "other")]
     first = crew.run("dhara_worker", "--burst", "--queues", "mail")
@@ -83,6 +84,7 @@ def test_a_burst_worker_exits_at_once_if_the_queue_is_empty(crew, database):
     assert command.ends(10) == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("flag", ["--burst", "--max-tasks=1", "SIGTERM"])
 def test_a_short_lived_worker_still_prunes(crew, database, flag):
     """It prunes finished tasks, worker rows and statistics that are past their retention."""
@@ -153,7 +155,7 @@ def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     assert worker.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_the_standalone_reaper_rescues_tasks_and_stops_cleanly(crew, database):
     worker = crew.start("--no-reap")
     task = database.add("nap", "once", 60.0)
@@ -197,7 +199,7 @@ def test_a_worker_reports_the_stacks_of_its_threads(crew, database):
     assert any("time.sleep(seconds)" in stack for stack in stacks.values())
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_worker_drains_when_told_to(crew, database):
     worker = crew.start()
     task = database.add("nap", "once", 1.0)
@@ -218,7 +220,7 @@ def test_a_canceled_task_is_notified_and_does_not_run_again(crew, database):
     assert cancel(told) == "finished"
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_queue_stays_paused_across_worker_restarts(crew, database):
     worker = crew.start()
     pause("default")
@@ -249,7 +251,7 @@ def test_the_last_progress_of_a_short_function_is_kept(crew, database):
     assert database.task(task)["progress"] == 1.0
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_checkpoint_waits_for_a_lock_on_the_task_row(crew, database, tmp_path):
     crew.start(DHARA_LEASE_SECONDS=10)
     task = database.add("save", "run", str(tmp_path / "go"), "far")
@@ -264,7 +266,7 @@ def test_a_checkpoint_waits_for_a_lock_on_the_task_row(crew, database, tmp_path)
     assert (database.task(task)["checkpoint"], database.task(task)["failures"]) == ("far", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_checkpoint_is_rejected_after_the_lease_is_lost(crew, database, tmp_path):
     zombie = crew.start("--no-reap", "--drain-timeout", "1")
     task = database.add("save", "run", str(tmp_path / "go"), "far")
@@ -288,7 +290,7 @@ def test_a_function_is_told_that_the_worker_stops(crew, database):
     assert (database.states(task), database.effects("told was told")) == (["DEAD"], 1)
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_function_is_told_that_its_lease_is_at_risk(crew, database, proxy):
     worker = crew.start(**proxy.env)
     task = database.add("until_told_by_file", "told", "lease_at_risk")
@@ -299,7 +301,7 @@ def test_a_function_is_told_that_its_lease_is_at_risk(crew, database, proxy):
     until(lambda: database.states(task) == ["COMPLETED"])
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_worker_drains_on_sigint(crew, database):
     worker = crew.start()
     task = database.add("nap", "once", 1.0)

@@ -8,6 +8,8 @@ from django.core.management import get_commands
 
 from tests.support.processes import free_port, url_of
 
+pytestmark = pytest.mark.thorough
+
 #: A longer line would be hard to read.
 LONGEST_LINE = 1000
 #: `dhara_dev` only starts other commands, and keeps running while its worker waits for the database.

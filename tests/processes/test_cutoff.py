@@ -11,6 +11,8 @@ from tests.app.models import Book, Shelf
 from tests.support.children import cancel, lives
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 CHILDREN = ("--processes", "2")
 PLACES = {
     "thread": (outlasting.hold_row, ()),
@@ -100,7 +102,7 @@ def test_behind_a_pooler_the_statement_of_a_killed_worker_ends_if_the_server_che
     until(lambda: not locks(database))
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_the_statement_of_a_killed_worker_ends_on_a_reused_connection_too(crew, database):
     for _ in range(3):
         enqueue(outlasting.write, "directly")
@@ -118,7 +120,7 @@ def test_a_connection_that_cannot_be_rolled_back_is_shut_down(crew, database):
     until(lambda: not locks(database))
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_the_retry_does_not_wait_for_the_locks_of_a_thread_that_hangs(crew, database):
     crew.start(DHARA_LEASE_SECONDS=30)
     task = enqueue(outlasting.hang_once, Book.objects.create().pk)

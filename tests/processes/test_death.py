@@ -9,13 +9,15 @@ import pytest
 
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 
 def reaped(log):
     return log.count("Rescued task")
 
 
-@pytest.mark.promise
-@pytest.mark.fast
+@pytest.mark.quick
+@pytest.mark.versions
 def test_the_task_of_a_killed_worker_runs_again_and_completes_once(crew, database):  # A01
     first = crew.start()
     task = database.add("nap", "once", 1.0)
@@ -32,7 +34,7 @@ def test_the_task_of_a_killed_worker_runs_again_and_completes_once(crew, databas
     assert reaped(second.log) == 1
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, database, tmp_path):  # A02
     zombie = crew.start("--no-reap")
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -51,7 +53,6 @@ def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, datab
     assert database.history(task) == ["LOST"]
 
 
-@pytest.mark.slow
 def test_a_resumed_worker_does_not_disturb_the_run_that_replaced_its_own(crew, database, tmp_path):  # A02
     zombie = crew.start("--no-reap", "--drain-timeout", "1")
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -91,7 +92,6 @@ def test_a_run_longer_than_the_lease_runs_once_whatever_its_timeout(crew, databa
     assert [database.task(task)["lost"] for task in (own, call, none)] == [0, 0, 0]
 
 
-@pytest.mark.slow
 def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
     tasks = [database.add("spin", f"spin {n}", 4.0) for n in range(4)]
     tasks += [database.add("anap", f"nap {n}", 4.0) for n in range(4)]
@@ -110,7 +110,6 @@ def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
     assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
 
 
-@pytest.mark.slow
 def test_leases_are_kept_while_a_function_blocks_the_event_loop(crew, database):  # A10
     others = [database.add("anap", f"nap {n}", 5.0) for n in range(9)]
     worker = crew.start()
@@ -122,7 +121,6 @@ def test_leases_are_kept_while_a_function_blocks_the_event_loop(crew, database):
     worker.says("tests.app.tasks.ablock", "has blocked the event loop")
 
 
-@pytest.mark.slow
 def test_recovery_needs_only_the_row_of_the_task(crew, database):  # A11, A13
     first = crew.start()
     task = database.add("nap", "once", 1.0)
@@ -134,7 +132,6 @@ def test_recovery_needs_only_the_row_of_the_task(crew, database):  # A11, A13
     assert database.history(task) == ["LOST"]
 
 
-@pytest.mark.slow
 def test_a_worker_whose_own_row_is_locked_keeps_its_leases_and_claims(crew, database, tmp_path):  # A14
     worker = crew.start()
     crew.start("--queues", "idle")
@@ -152,7 +149,6 @@ def test_a_worker_whose_own_row_is_locked_keeps_its_leases_and_claims(crew, data
     assert database.task(task)["lost"] == 0
 
 
-@pytest.mark.slow
 def test_a_run_survives_a_brief_lock_on_its_task_row(crew, database, tmp_path):  # A14
     worker = crew.start(DHARA_LEASE_SECONDS=3)
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -170,7 +166,6 @@ def test_a_run_survives_a_brief_lock_on_its_task_row(crew, database, tmp_path): 
     assert "has lost the database" not in worker.log
 
 
-@pytest.mark.slow
 def test_renewals_do_not_need_the_functions_connections(crew, database):  # A15
     pytest.importorskip("psycopg_pool")
     pool = {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 1, "max_size": 3}}}
@@ -184,7 +179,6 @@ def test_renewals_do_not_need_the_functions_connections(crew, database):  # A15
     assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
 
 
-@pytest.mark.slow
 def test_another_reaper_takes_over_from_one_that_was_killed(crew, database, tmp_path):  # A17
     first = crew.start()
     reaper = crew.run("dhara_reaper")
@@ -207,7 +201,7 @@ def test_another_reaper_takes_over_from_one_that_was_killed(crew, database, tmp_
     assert database.task(task)["worker_id"] == crew.id_of(second)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_an_outage_longer_than_the_lease_loses_no_runs(server_crew, server, tmp_path):  # A19
     crew = server_crew
     workers = [crew.start("--concurrency", "1", DHARA_LEASE_SECONDS=3) for _ in range(3)]

@@ -12,6 +12,8 @@ import pytest
 from django_dhara import task
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 ON_TERMINAL = "import os, sys; os.login_tty(os.open(sys.argv[1], os.O_RDWR)); os.execv(sys.argv[2], sys.argv[2:])"
 
 

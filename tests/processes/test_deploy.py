@@ -30,6 +30,8 @@ from tests.support.admin import a_worker
 from tests.support.polling import until
 from tests.support.processes import Process, url_of
 
+pytestmark = pytest.mark.thorough
+
 DEPLOY = PROJECT / "deploy"
 UNIT = DEPLOY / "systemd/dhara-worker@.service"
 DOCUMENTS = [*DEPLOY.glob("kubernetes/*.yaml"), *DEPLOY.glob("docker/*.yaml")]

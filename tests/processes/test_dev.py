@@ -18,6 +18,8 @@ from django_dhara.management.development import _Screen
 from tests.support.polling import until
 from tests.support.processes import free_port
 
+pytestmark = pytest.mark.thorough
+
 ON_TERMINAL = "import os, sys; os.login_tty(os.open(sys.argv[1], os.O_RDWR)); os.execv(sys.argv[2], sys.argv[2:])"
 FILES = {
     "watched.py": """
@@ -164,7 +166,6 @@ def test_both_wait_for_a_fix_and_reload_and_end_with_a_killed_command(start, tmp
     until(lambda: not processes(tmp_path))
 
 
-@pytest.mark.slow
 def test_broken_models_do_not_end_the_command(start, tmp_path):
     models = tmp_path / "garden/models.py"
     models.write_text("def (")

@@ -12,6 +12,8 @@ from tests.app.tasks import acount, count
 from tests.support.polling import until
 from tests.support.processes import Database
 
+pytestmark = pytest.mark.thorough
+
 
 def test_a_worker_in_a_test_thread_closes_all_its_connections(database):  # J08
     with connection.cursor() as cursor:

@@ -20,6 +20,8 @@ from tests.app.tasks import acount, count
 from tests.support.polling import for_as_long_as, until
 from tests.support.webhook import Webhook
 
+pytestmark = pytest.mark.thorough
+
 WAITS, WORKS = "is doing no work", "can work now"
 COPY, KEEP = ("--tasks=cancel", "--schedules=pause"), ("--tasks=keep", "--schedules=keep")
 #: As when a dump is loaded over existing tables, a row whose key exists is skipped.
@@ -54,7 +56,7 @@ def add_productions_work(database):
     AlertMessage.objects.create(channel="webhook", content={"began": [], "ended": []})
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_copy_does_nothing_until_it_is_adopted(crew, database, adopt, webhook, tmp_path):
     adopt("production")
     add_productions_work(database)

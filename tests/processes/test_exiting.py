@@ -11,6 +11,8 @@ from example_project.localdb.place import PROJECT
 from tests.support.children import children_of, lives
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 CHILD = ("--processes", "1")
 IMPATIENT = {"STUCK_SECONDS": 0.5}

@@ -17,6 +17,8 @@ from tests.support.failover import between
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Crew, Proxy, url_of
 
+pytestmark = pytest.mark.thorough
+
 ENQUEUE = "from tests.app.tasks import count; count.enqueue('once')"
 
 

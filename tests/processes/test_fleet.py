@@ -17,6 +17,8 @@ from django_dhara.operate.fleet import Status
 from django_dhara.worker.control import registration
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 WAYS = {"threads": ("--concurrency", "4"), "processes": ("--processes", "2")}
 _FILL = """
 INSERT INTO dhara_task (id, backend, queue, function, payload)

@@ -18,6 +18,8 @@ from tests.app.tasks import hold
 from tests.support.admin import a_client
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 #: Polls and sweeps are so rare that they cannot be what advances a flow.
 PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}
 

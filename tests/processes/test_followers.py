@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.polling import until
+
+pytestmark = pytest.mark.thorough
 
 FOLLOW = """
 import time

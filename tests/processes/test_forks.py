@@ -16,6 +16,8 @@ from tests.support.moving import redis_url  # noqa: F401
 from tests.support.polling import until
 from tests.support.processes import PROJECT, Crew
 
+pytestmark = pytest.mark.thorough
+
 NEW = {"DHARA_TEST_DEFAULTS": "1.1", "DHARA_LEASE_SECONDS": 30}
 TASKS = """
 import os

@@ -8,6 +8,8 @@ import pytest
 from tests.app import outlasting
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 ONE_THREAD = ("--concurrency", "1")
 
 

@@ -10,6 +10,8 @@ from django_dhara.database import failover
 from django_dhara.database.session import Disconnected, Session
 from tests.support.doctor import an_alias
 
+pytestmark = pytest.mark.thorough
+
 OLD, NEW = (failover.Primary(name, (name, 5432), f"start of {name}") for name in ("old", "new"))
 
 

@@ -9,6 +9,8 @@ import pytest
 from django_dhara.database.notify import FOLLOW_UP_CLAIM_SECONDS
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 #: The default settings. The test harness uses shorter intervals.
 DEFAULTS = {"DHARA_LEASE_SECONDS": 30, "DHARA_SWEEP_SECONDS": 5, "DHARA_POLL_SECONDS": 1}
 SECONDS, WORKERS = 6.0, 4

@@ -8,6 +8,8 @@ from django_dhara import cancel
 from tests.app import leaky
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 THREAD, CHILD = ("--concurrency", "1"), ("--processes", "1")
 everywhere = pytest.mark.parametrize("flags", [THREAD, CHILD], ids=["thread", "child"])
 

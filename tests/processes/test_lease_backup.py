@@ -7,6 +7,9 @@ import pytest
 
 from tests.support.children import children_of, lives
 from tests.support.polling import for_as_long_as, until
+from tests.support.processes import url_of
+
+pytestmark = pytest.mark.thorough
 
 #: Long enough for the other process to connect on a busy machine.
 LEASE = {"DHARA_LEASE_SECONDS": 4}
@@ -55,8 +58,9 @@ def test_the_backup_process_starts_and_ends_with_the_worker(crew):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "SIGTERM"])
-def test_the_backup_process_survives_a_stop_signal_while_it_starts(crew, number):
-    worker = crew.run("dhara_worker")
+def test_the_backup_process_survives_a_stop_signal_while_it_starts(crew, database, number):
+    # Without the URL, the embedded server's engine would start programs of its own at just this moment.
+    worker = crew.run("dhara_worker", DATABASE_URL=url_of(database.parameters))
     [standin] = until(lambda: children_of(worker), pause=0.001)
 
     def survives():

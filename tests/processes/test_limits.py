@@ -1,11 +1,15 @@
 """Limits and rates with real workers."""
 
+import pytest
+
 from django_dhara import enqueue_many, limits
 from django_dhara.models import Task
 from tests.app.limited import PDF, book, call, mail, refund, render
 from tests.app.models import Effect
 from tests.app.tasks import count
 from tests.support.polling import for_as_long_as, until
+
+pytestmark = pytest.mark.thorough
 
 NO_POLL = {"DHARA_POLL_SECONDS": 60}
 

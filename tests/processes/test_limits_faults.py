@@ -23,6 +23,8 @@ from tests.support.polling import WaitExpired, until
 from tests.support.processes import Crew
 from tests.support.upgrades import connected
 
+pytestmark = pytest.mark.thorough
+
 SECONDS = effort.times(60)
 OLDER, NEWER, RAISED, LOWERED = 6, 3, 5, 2
 #: The limit in each worker's code, in the order in which the workers start.

@@ -5,6 +5,8 @@ import pytest
 from tests.support.children import children_of, lives, where
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def breaks(tmp_path):

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 #: Simulates a project without LOGGING, for which Dhara logs to the terminal.
 SILENT = {"DHARA_TEST_LOGGING": "none"}
 
@@ -20,7 +22,7 @@ def events_of(worker):
     return [each.get("event") for each in told(worker)]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("env", [{}, SILENT], ids=["LOGGING of the project", "no LOGGING"])
 def test_in_json_every_line_is_an_object(crew, database, env):
     worker = crew.start("--log-format", "json", **env)
@@ -45,7 +47,7 @@ def messages_of(worker):
     return [re.sub(r"after [\d.]+ m?s", "after TIME", match[1]) for match in matches]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("debug", [1, 0])
 def test_the_terminal_has_one_format_with_durations_and_states(crew, database, debug):
     done, dead = database.add("warn_in_log"), database.add("fail", max_attempts=1)
@@ -88,7 +90,7 @@ def test_child_processes_write_json_too(crew, database):
     assert (line["level"], line["message"], line["task_id"]) == ("WARNING", "from a\nfunction", str(done))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_every_run_is_logged_at_debug_level(crew, database):
     worker = crew.start("--log-format", "json", DHARA_TEST_LOG_LEVEL="DEBUG")
     done = database.add("add", 1)
@@ -102,7 +104,6 @@ def test_every_run_is_logged_at_debug_level(crew, database):
     assert 0 <= line["duration"] < 5
 
 
-@pytest.mark.slow
 def test_identical_deaths_log_one_line_each_and_only_one_traceback(crew, database):
     for _ in range(10):
         database.rows(
@@ -139,7 +140,6 @@ def test_an_unreachable_database_does_not_flood_the_log(crew, database, proxy):
     assert len(lines) < 12
 
 
-@pytest.mark.slow
 def test_a_database_that_comes_and_goes_does_not_flood_the_log(crew, database, proxy):
     worker = crew.start("--log-format", "json", **proxy.env)
     for _ in range(20):

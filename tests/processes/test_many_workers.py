@@ -5,8 +5,10 @@ import pytest
 from tests.support.backlog import _FILL
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
 
-@pytest.mark.fast
+
+@pytest.mark.versions
 def test_three_workers_share_a_hundred_tasks(crew, database):
     workers = [crew.start("--concurrency", "2") for _ in range(3)]
     tasks = [database.add("nap", f"task {n}", 0.05) for n in range(100)]

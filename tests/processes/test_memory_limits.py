@@ -8,7 +8,7 @@ from django_dhara.health import memory, memory_limits
 from tests.support.children import lives
 from tests.support.polling import until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is measured in /proc")
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(sys.platform != "linux", reason="memory is measured in /proc")]
 
 LEAK = {"function": "tests.app.faults.leak"}
 

@@ -19,6 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.polling import until
 from tests.support.processes import free_port
 
+pytestmark = pytest.mark.thorough
+
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(not PROMTOOL, reason="needs promtool (apt-get install prometheus)")
@@ -58,7 +60,7 @@ def scraped(crew):
     return start
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_task_events_are_counted(scraped, database):
     worker = scraped()
     database.add("add", 1, queue="email")
@@ -81,7 +83,7 @@ def test_task_events_are_counted(scraped, database):
     assert found["process_resident_memory_bytes",] > 1e6
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_counters_are_there_before_the_first_event(scraped, database):
     """`increase()` is 0 for a series that first appears with a value."""
     found, fail = scraped("--queues", "email").scrape(), ("default", "tests.app.tasks.fail")
@@ -137,7 +139,7 @@ def test_lost_leases_rescues_and_lost_sessions_are_counted(scraped, crew, databa
     assert victim.scrape()["dhara_database_connects_total", "worker"] >= 2
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_metrics_port_responds_while_the_database_is_unreachable(scraped, database, proxy):
     worker = scraped(**proxy.env)
     assert json.loads(fetch(worker.port, "/livez"))["status"] == "ok"
@@ -150,7 +152,7 @@ def test_the_metrics_port_responds_while_the_database_is_unreachable(scraped, da
     assert json.loads(fetch(worker.port, "/livez"))["status"] == "ok"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_unknown_paths_return_404_and_malformed_requests_do_no_harm(scraped, database):
     worker = scraped()
     for what in ("/", "/metrics/../../etc/passwd", "/%00"):
@@ -166,7 +168,7 @@ def test_unknown_paths_return_404_and_malformed_requests_do_no_harm(scraped, dat
     assert "Traceback" not in worker.log
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_port_in_use_gives_a_one_line_error(crew):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         worker = crew.run("dhara_worker", "--metrics-port", str(listener.getsockname()[1]))
@@ -176,7 +178,7 @@ def test_a_port_in_use_gives_a_one_line_error(crew):
     assert "Traceback" not in worker.log
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("port", ["65536", "-1", "http", "9.5"])
 def test_an_invalid_port_gives_a_one_line_error(crew, port):
     worker = crew.run("dhara_worker", f"--metrics-port={port}")
@@ -213,7 +215,7 @@ def promtool(*words, text=None):
     return ran.returncode, ran.stdout + ran.stderr
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @needs_promtool
 def test_the_metrics_pass_promtool(texts):
     for text in texts:
@@ -222,7 +224,7 @@ def test_the_metrics_pass_promtool(texts):
         assert promtool("check", "metrics", text=ours) == (0, "")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @needs_promtool
 def test_the_alert_rules_pass_their_promtool_tests():
     code, said = promtool("check", "rules", str(DEPLOY / "prometheus/dhara.rules.yml"))
@@ -231,7 +233,7 @@ def test_the_alert_rules_pass_their_promtool_tests():
     assert code == 0, said
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_every_alert_has_a_test():
     alerts = re.findall(r"alert: (\w+)", (DEPLOY / "prometheus/dhara.rules.yml").read_text())
     tested = (DEPLOY / "prometheus/dhara.test.yml").read_text()
@@ -292,7 +294,7 @@ def labels(texts):
 ADDED = {"instance", "job"}
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_alerts_and_dashboards_use_only_existing_metrics_and_labels(texts):
     known, labeled = series(texts), labels(texts)
     for where, promql in expressions().items():
@@ -306,7 +308,7 @@ def test_alerts_and_dashboards_use_only_existing_metrics_and_labels(texts):
     assert len(of_the_dashboard()) > 30
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_queries_group_only_by_existing_labels(texts):
     all_labels = set().union(*labels(texts).values()) | ADDED | {"le"}
     for where, promql in expressions().items():
@@ -314,7 +316,7 @@ def test_queries_group_only_by_existing_labels(texts):
             assert set(re.split(r",\s*", names)) <= all_labels, where
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_every_metric_is_in_the_documentation(texts):
     page = (DEPLOY.parent / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     [page] = re.findall(r"^### Metrics\n(.*?)^## ", page, flags=re.MULTILINE | re.DOTALL)

@@ -12,6 +12,8 @@ from django_dhara.models import Task
 from django_dhara.states import State
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 STARTED = "SELECT count(*) FROM dhara_task WHERE lease > 0 OR state = 'CANCELED'"
 UNFINISHED = "SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')"
 COMMANDS = "SELECT count(*) FROM dhara_command WHERE verb = 'CANCEL'"
@@ -47,9 +49,11 @@ def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many
         answers.update(cancel_at_random_moments(database, added, len(tasks)))
         tasks.extend(added)
         until(lambda: database.value(UNFINISHED) == 0, 60)
-        return min([*answers.values()].count(answer) for answer in ("canceled", "requested", "finished")) >= many / 50
+        rarest = min([*answers.values()].count(answer) for answer in ("canceled", "requested", "finished"))
+        asked = [task for task in tasks if answers[task] == "requested"]
+        return rarest >= many / 50 and "CANCELED" in database.states(*asked)
 
-    until(race, 60, what="each answer of cancel()")
+    until(race, 60, what="each answer of cancel(), and a running task that obeys")
     told, runs = Counter(answers.values()), runs_of(database)
     assert sum(told.values()) == len(tasks)
     ends = {"canceled": {"CANCELED"}, "requested": {"CANCELED", "COMPLETED"}, "finished": {"COMPLETED"}}

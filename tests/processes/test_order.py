@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 def add_in_any_order(database, count):
     """Add tasks in one transaction, with few distinct priorities and ages, so that every sort key matters."""

@@ -10,6 +10,8 @@ from tests.app.tasks import _RAISED
 from tests.support.children import children_of
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 
 
@@ -55,7 +57,6 @@ def test_without_a_child_process_a_crashing_task_is_dead_after_max_lost(crew, da
     assert (row["lost"], row["failures"], row["error_class"]) == (2, 0, "django_dhara.errors.WorkerLost")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["kill_parent", "kill_group"])
 def test_a_function_that_kills_its_parent_or_group_is_eventually_dead(crew, database, name):  # D01
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(4)]
@@ -113,7 +114,7 @@ def test_a_worker_holds_one_repeated_suspect_at_a_time(crew, database):  # D01
     assert seen <= {0, 1}
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_an_overdue_function_with_one_attempt_is_started_once(crew, database):  # D03
     crew.start("--concurrency", "1")
     task = database.add("nap", "once", 20.0, timeout=0.5, max_attempts=1)
@@ -143,7 +144,6 @@ def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, ar
     assert worker.lives
 
 
-@pytest.mark.slow
 def test_a_timed_out_function_is_notified_and_uses_its_own_backoff(crew, database):  # D05
     crew.start()
     told = database.add("until_told", "cooperates", "canceled", timeout=0.5, max_attempts=1)
@@ -162,7 +162,6 @@ def test_a_worker_exits_when_too_many_functions_hang(crew, database):  # D05
     assert database.states(*tasks) == ["DEAD"] * 3
 
 
-@pytest.mark.slow
 def test_a_worker_exits_when_an_overdue_function_blocks_the_event_loop(crew, database):  # D05
     worker = crew.start("--drain-timeout", "1")
     blocker = database.add("ablock", "blocks", 300.0, timeout=1.0, max_attempts=1)

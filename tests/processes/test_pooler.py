@@ -9,6 +9,8 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django_dhara.database import prepared
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 FLOW = """
 from datetime import timedelta
 from django.db import transaction

@@ -12,6 +12,8 @@ from django_dhara.states import State
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Database
 
+pytestmark = pytest.mark.thorough
+
 
 def test_a_listener_is_never_in_a_transaction(crew, database):  # I05
     crew.start()

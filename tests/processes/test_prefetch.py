@@ -5,6 +5,8 @@ import pytest
 from django_dhara.worker.claim.prefetch import MixedClaimSizer, Prefetch
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 _FILL = """
 INSERT INTO dhara_task (id, backend, queue, function, payload, run_at)
 SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.' || CASE WHEN n = ANY (%s) THEN 'nap' ELSE 'add' END,
@@ -79,7 +81,7 @@ def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
     assert database.value("SELECT max(count) FROM (SELECT count(*) FROM app_effect GROUP BY task) AS runs") == 1
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_nothing_is_prefetched_until_run_times_are_known():
     pace = Prefetch(4, 500)
     assert (pace.room(0), pace.room(4)) == (4, 0)
@@ -129,7 +131,7 @@ def test_the_size_of_the_last_arguments_limits_the_prefetch():
     assert pace.prefetch == 1000
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_async_capacity_limits_a_claim_only_if_claims_contain_coroutines():
     mix = MixedClaimSizer()
     assert mix.fitting(500, 100) == 100

@@ -18,6 +18,8 @@ from tests.app.models import Effect
 from tests.support.polling import for_as_long_as, until
 from tests.support.rows import MAX_INTERRUPTED, WORKER, a_task, ago, ahead, an_ending, fresh
 
+pytestmark = pytest.mark.thorough
+
 THREADS, LATER = ("--concurrency", "1"), "2100-01-01Z"
 EXPIRES_AT_ITS_CLAIM = """
 CREATE FUNCTION expire() RETURNS trigger LANGUAGE plpgsql
@@ -67,7 +69,7 @@ def test_a_task_that_expires_while_it_is_prefetched_does_not_start(prefetch, fin
     assert finish(task) == ("CANCELED", 0)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_prefetched_task_expires_although_its_worker_was_killed(prefetch, finish, crew):
     worker, task = prefetch(expires_at=LATER)
     worker.kill()

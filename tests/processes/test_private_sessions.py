@@ -22,6 +22,8 @@ from django_dhara.management.migrate_lock import hold_lock
 from tests.support.doctor import an_alias
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def _forget_answers(monkeypatch):

@@ -14,7 +14,7 @@ from django_dhara.management.reload import Reloader
 from example_project.localdb.place import PROJECT
 from tests.support.polling import for_as_long_as, until
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
 def ask(crew, *flags, seconds=30, **env):
@@ -75,7 +75,6 @@ def test_the_heartbeat_continues_under_load_and_without_a_database(crew, databas
     for_as_long_as(4, lambda: time.time() - file.stat().st_mtime < 3)
 
 
-@pytest.mark.slow
 def test_a_heartbeat_goes_on_between_rare_polls(crew, tmp_path):
     file = tmp_path / "beat"
     crew.start("--heartbeat-file", str(file), "--no-reap", DHARA_POLL_SECONDS=60, DHARA_LEASE_SECONDS=600)

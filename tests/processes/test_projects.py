@@ -7,6 +7,8 @@ import pytest
 from tests.support.polling import until
 from tests.support.processes import PROJECT
 
+pytestmark = pytest.mark.thorough
+
 VIEWS = """
 from django_dhara import task
 urlpatterns = []

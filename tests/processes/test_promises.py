@@ -6,14 +6,14 @@ from tests.support.backlog import _FILL
 from tests.support.polling import until
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_task_enqueued_without_notify_starts_with_the_next_poll(crew, database):
     crew.start()
     database.rows(_FILL.format(count=1))  # without the NOTIFY of an enqueue
     until(lambda: database.states() == {"COMPLETED"})
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
     before = database.clients()
     crew.start("--concurrency", "20", DHARA_TEST_DATABASE='{"CONN_MAX_AGE": null}')
@@ -26,7 +26,7 @@ def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
     assert database.clients() - before <= 3
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_spare_connections_are_closed_while_functions_run(crew, database, tmp_path):
     crew.start("--concurrency", "5")
     for _ in range(2):  # a thread's first connection is never kept

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 WAITS = "The worker cannot start."
 #: Without cached bytecode, because Python misses an edit that keeps a file's size and is made within the same second.
 ENV = {"DJANGO_SETTINGS_MODULE": "watched", "DHARA_TEST_DEBUG": 1, "PYTHONDONTWRITEBYTECODE": 1}
@@ -68,7 +70,6 @@ def test_broken_models_end_a_worker_that_does_not_reload(crew, project, flag):
     assert "SyntaxError" in worker.log
 
 
-@pytest.mark.slow
 def test_a_signal_during_the_drain_of_a_reload_stops_the_worker(crew, database, project):
     worker = crew.start(**ENV, PYTHONPATH=project)
     database.add("nap", "once", 60.0)

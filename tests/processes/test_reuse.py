@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 WAYS = {"threads": ("--concurrency", "1"), "processes": ("--processes", "1"), "async": ("--async-concurrency", "1")}
 
 

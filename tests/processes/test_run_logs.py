@@ -8,6 +8,8 @@ from tests.app import logging_tasks as tasks
 from tests.support.logs import logged
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 def logs_of(result):
     """The lease numbers vary, because a busy worker hands tasks back."""

@@ -14,6 +14,8 @@ from tests.support import effort
 from tests.support.clocks import FAKED, needs_faketime
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 TENTH = timedelta(seconds=0.1)
 
 
@@ -33,7 +35,7 @@ def all_slots_ran_once():
     return len(slots)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_each_slot_starts_one_task_while_workers_are_killed(crew):
     each_tenth_of_a_second()
     workers = [crew.start() for _ in range(3)]
@@ -66,7 +68,7 @@ def test_each_slot_runs_once_with_killed_workers_and_skewed_clocks(crew):
     assert all_slots_ran_once() >= 10 * effort.times(45)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_slot_whose_answer_is_lost_starts_one_task(crew, proxy):
     each_tenth_of_a_second()
     crew.start(**proxy.env)

@@ -22,6 +22,8 @@ from django_dhara.worker.claim.listening import ListeningSession
 from tests.app.faults import LEAVES
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 PLAIN = ['"$user", public', "en-us", "UTC", "default"]
 OTHERS = "application_name NOT LIKE 'dhara %%'"
 
@@ -73,7 +75,6 @@ def test_a_session_that_died_while_idle_is_not_used_again(crew, database):  # J0
     assert database.value("SELECT sum(failures) FROM dhara_task") == 0
 
 
-@pytest.mark.slow
 def test_a_pool_is_kept_from_run_to_run(crew, database):  # J05
     pytest.importorskip("psycopg_pool")
     pool = {"pool": {"min_size": 2, "max_size": 4}}
@@ -83,7 +84,6 @@ def test_a_pool_is_kept_from_run_to_run(crew, database):  # J05
 
 
 @pytest.mark.parametrize("name", ["leave_transaction", "leave_autocommit_off", "leave_atomic"])
-@pytest.mark.slow
 def test_connections_are_cleaned_before_they_return_to_the_pool(crew, database, name):  # J05, B05
     pytest.importorskip("psycopg_pool")
     pool = {"pool": {"min_size": 1, "max_size": 1, "timeout": 3}}
@@ -95,7 +95,7 @@ def test_connections_are_cleaned_before_they_return_to_the_pool(crew, database, 
     worker.says("rolled back and closed")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_language_time_zone_and_context_do_not_reach_the_next_run(crew, database):  # J11
     crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=None))
     assert run(database, "look_around") == PLAIN
@@ -231,7 +231,6 @@ def test_a_listener_that_stops_receiving_is_replaced(database):
         other.close()
 
 
-@pytest.mark.slow
 def test_set_local_does_not_close_the_connection(crew, database):  # J12
     crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=None))
     old = run(database, "session_pid")
@@ -239,7 +238,6 @@ def test_set_local_does_not_close_the_connection(crew, database):  # J12
     assert run(database, "session_pid") == old
 
 
-@pytest.mark.slow
 def test_a_temporary_table_does_not_reach_the_next_run(crew, database):  # J12
     crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=None))
     run(database, "leave_session", "CREATE TEMP TABLE app_note (text text)")
@@ -247,7 +245,6 @@ def test_a_temporary_table_does_not_reach_the_next_run(crew, database):  # J12
     assert database.rows("SELECT text FROM app_note") == [("after",)]
 
 
-@pytest.mark.slow
 def test_an_idle_transaction_that_the_server_ends_is_a_failure_of_its_run(crew, database):  # I14
     database.rows(f"ALTER DATABASE {database.parameters['dbname']} SET idle_in_transaction_session_timeout = '300ms'")
     worker = crew.start("--concurrency", "1")
@@ -351,7 +348,7 @@ def _plain_database(database):
     database.rows(f"ALTER DATABASE {database.parameters['dbname']} RESET ALL")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("is_always_ready", [False, True])
 def test_a_statement_without_a_response_reaches_its_deadline(db, monkeypatch, is_always_ready):
     """Before version 3.2.11, psycopg's C extension reports a socket as ready even if nothing has arrived."""

@@ -6,6 +6,8 @@ from django_dhara.database.session import Disconnected
 from django_dhara.worker.settle.settle_thread import SettleThread
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 BACKLOG = 6000
 INSERT = """
     INSERT INTO dhara_task (id, backend, queue, function, payload)
@@ -123,7 +125,7 @@ def test_a_worker_that_is_stopped_under_load_leaves_nothing_running(crew, databa
     assert database.value("SELECT max(failures + lost) FROM dhara_task") == 0
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_an_error_in_the_settle_thread_is_passed_to_the_control_loop(monkeypatch):
     class Session:
         is_open, execute = False, None

@@ -13,6 +13,8 @@ from tests.app.tasks import _RETURNED, count
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import DJANGOS_LOGGER
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 #: A trigger that refuses the next settles with this SQLSTATE.
 REFUSE = """
@@ -45,7 +47,7 @@ def refuse(database):
     database.rows("DROP TABLE IF EXISTS refusals")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_whose_session_is_ended_completes(crew, database):  # B01
     worker = crew.start()
     task = database.add("end_own_session", "once")
@@ -67,7 +69,6 @@ def test_a_worker_saves_outcomes_after_its_sessions_are_terminated(crew, databas
     worker.says("has lost the database", "has reconnected to the database")
 
 
-@pytest.mark.slow
 def test_a_restart_of_the_server_in_the_middle_of_a_run_changes_nothing(server_crew, server):  # B01
     worker = server_crew.start()
     task = server.database.add("doze", "once", 3.0)
@@ -108,7 +109,6 @@ def test_a_settle_that_waits_for_a_lock_frees_the_slot(crew, database, tmp_path)
     until(lambda: database.states(task) == ["COMPLETED"], 5)
 
 
-@pytest.mark.slow
 def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, database):  # I12
     worker = crew.start()
     with database.connection.transaction():
@@ -137,7 +137,6 @@ def test_a_transaction_left_open_by_a_function_is_rolled_back_and_logged(crew, d
     assert database.rows("SELECT text FROM app_note") == [("after",)]
 
 
-@pytest.mark.slow
 def test_a_function_that_closes_its_socket_harms_only_itself(crew, database):  # B05
     worker = crew.start("--concurrency", "1")
     task = database.add("leave_closed_socket", "left")
@@ -166,7 +165,6 @@ def test_a_listener_whose_session_is_ended_listens_again(crew, database):  # B07
     assert pickup(database, "after") < 2
 
 
-@pytest.mark.slow
 def test_no_task_waits_for_the_poll_while_the_listener_comes_and_goes(crew, database):  # B08
     crew.start("--poll-interval", "60")
     until(lambda: database.sessions("dhara listen%"))
@@ -290,7 +288,6 @@ def test_an_outcome_is_saved_once_if_the_response_is_lost(crew, database, proxy,
     assert "Lost lease" not in worker.log
 
 
-@pytest.mark.slow
 def test_a_failure_is_counted_once_if_the_response_is_lost(crew, database, proxy):  # B15
     worker = crew.start(**proxy.env)
     proxy.swallows = b"dhara:settle"

@@ -17,7 +17,10 @@ from tests.support.servers import an_own_server
 SHARDS = ("home", "eu", "us")
 
 
-pytestmark = pytest.mark.timeout(400)  # each test has several long waits, which must be the first to run out
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.timeout(400),
+]  # each test has several long waits, which must be the first to run out
 
 
 @pytest.fixture(scope="module")

@@ -10,6 +10,8 @@ from tests.support.commands import ask
 from tests.support.polling import for_as_long_as, until
 from tests.support.processes import PROJECT
 
+pytestmark = pytest.mark.thorough
+
 NEW = {"DHARA_TEST_DEFAULTS": "1.1", "DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.shared"]}'}
 
 

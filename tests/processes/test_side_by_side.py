@@ -8,6 +8,8 @@ from tests.app import suspected
 from tests.support.children import where
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 def add(database, function, *args, **columns):
     task = UUID(function.using(run_after=3600).enqueue(*args).id)

@@ -4,9 +4,13 @@ import json
 import signal
 from uuid import uuid4
 
+import pytest
+
 from django_dhara.operate import transitions
 from tests.support.polling import until
 from tests.support.stops import ENDINGS, ending
+
+pytestmark = pytest.mark.thorough
 
 _INSERT = "INSERT INTO dhara_task (id, backend, queue, function, payload) VALUES (%s, 'default', 'default', %s, %s)"
 _ENDING = """

@@ -10,6 +10,8 @@ from tests.support.admin import a_client, shown
 from tests.support.commands import answer, ask
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 PROCESSES = ("--processes", "1")
 
 

@@ -5,11 +5,14 @@ from datetime import timedelta
 from uuid import UUID
 
 import psycopg
+import pytest
 from django.utils.timezone import now
 
 from django_dhara.worker.claim.standby import MIN_WORKERS
 from tests.app.limited import mail
 from tests.support.polling import until
+
+pytestmark = pytest.mark.thorough
 
 #: With this poll interval, a task that had to wait for a regular poll would make its test fail.
 RARE_POLLS = {"DHARA_POLL_SECONDS": 600, "DHARA_LEASE_SECONDS": 60, "DHARA_SWEEP_SECONDS": 600}

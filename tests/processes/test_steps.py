@@ -10,6 +10,8 @@ from tests.app.models import Book, Effect
 from tests.support.durable_runs import outcome, row, steps
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 PLACES = pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 #: With these settings, neither a poll nor the sweep can make up for a lost wake-up.
 NO_FALLBACKS = {"DHARA_LEASE_SECONDS": 600, "DHARA_SWEEP_SECONDS": 120, "DHARA_POLL_SECONDS": 60}
@@ -59,7 +61,7 @@ def test_steps_work_with_server_side_binding(crew, database):
     assert [*map(outcome, results)] == [[3, None], "yes", 1]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_waiting_task_holds_no_thread_connection_or_slot(crew, database):
     results = enqueue_many([stepped.one_at_a_time.bind()] * 5)
     worker = crew.start("--concurrency", "1", PGAPPNAME="function", **NO_FALLBACKS)

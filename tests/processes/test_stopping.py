@@ -18,6 +18,8 @@ from example_project.localdb.place import PROJECT
 from tests.support.children import children_of
 from tests.support.polling import for_as_long_as, until
 
+pytestmark = pytest.mark.thorough
+
 SLOW = pytest.mark.slow
 
 
@@ -43,7 +45,7 @@ def test_sigterm_in_the_middle_of_claims_strands_nothing(crew, database, trials)
         database.rows("DELETE FROM dhara_task WHERE state <> 'COMPLETED' OR random() < 0.9")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=SLOW)])
 @pytest.mark.parametrize("notify", ["true", pytest.param("false", marks=SLOW)])
 def test_an_idle_worker_stops_at_once(crew, database, number, notify):  # C02
@@ -63,7 +65,7 @@ def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server)
     assert worker.stop(2) == 0
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("signals", [2, pytest.param(1, marks=SLOW)])
 def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, signals, tmp_path):  # C03
     worker = crew.start("--drain-timeout", "1" if signals == 1 else "60")
@@ -153,7 +155,6 @@ def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  #
 
 
 @pytest.mark.parametrize("times", [1, pytest.param(2, marks=SLOW)])
-@pytest.mark.slow
 def test_a_drain_command_does_not_count_as_a_second_signal(crew, database, times):  # C03
     worker = crew.start()
     task = database.add("nap", "once", 2.0)
@@ -243,7 +244,7 @@ def test_a_task_is_dead_after_max_interrupted_interruptions(crew, database):  # 
     assert database.history(task) == ["INTERRUPTED"]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_an_old_worker_leaves_unknown_functions_to_a_new_one(crew, database):  # C11
     tasks = [database.add("x", "one", function="app_of_tomorrow.tasks.new") for _ in range(100)]
     old = crew.start()
@@ -337,7 +338,7 @@ def test_signals_at_the_very_end_do_not_change_the_exit_code(crew, database):
     assert worker.ends() == 0
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_burst_ends_when_nothing_is_ready(crew, database):
     later = database.add("count", "later", run_at="2999-01-01")
     tasks = [database.add("nap", f"nap {n}", 0.6) for n in range(5)]

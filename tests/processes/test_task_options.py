@@ -8,6 +8,8 @@ import pytest
 from tests.app import hooked, tasks
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 def saves_its_work(database, *kinds):
     for doing in kinds:

@@ -5,8 +5,10 @@ import pytest
 from tests.support.observers import lines
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
 
-@pytest.mark.fast
+
+@pytest.mark.versions
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "children"])
 def test_runs_are_linked_to_what_enqueued_them(crew, database, tmp_path, flags):
     file = tmp_path / "spans"
@@ -31,7 +33,7 @@ def test_runs_are_linked_to_what_enqueued_them(crew, database, tmp_path, flags):
     assert failed["events"][0]["attributes"]["exception.message"] == "the reason"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "children"])
 def test_a_dead_task_sends_one_error_event_before_the_worker_exits(crew, database, tmp_path, flags):
     file = tmp_path / "events"

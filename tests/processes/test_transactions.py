@@ -15,6 +15,8 @@ from tests.app.awkward import look_for
 from tests.app.models import Note
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 
 class Undone(Exception):
     pass
@@ -98,7 +100,7 @@ def many_orders(customer, number):
     return kept, lost
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("each", [100, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
 def test_workers_see_what_was_committed_and_nothing_else(crew, database, settings, monkeypatch, each):  # F01, F02, F04
     settings.ROOT_URLCONF = __name__

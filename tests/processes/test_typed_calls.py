@@ -9,6 +9,8 @@ import pytest
 from tests.app.models import Note, Parcel
 from tests.app.typed import Basket, Invoice, Line, aecho, describe, echo
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 def test_values_keep_their_types(crew, flags):

@@ -9,6 +9,8 @@ import pytest
 from django_dhara.tasks import task
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 #: Heartbeats and sweeps must be rare, because any durable write would also flush the claim before it.
 QUIET = {"DHARA_DURABLE_CLAIMS": 0, "DHARA_LEASE_SECONDS": 120, "DHARA_SWEEP_SECONDS": 30}
 

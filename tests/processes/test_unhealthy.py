@@ -13,6 +13,8 @@ from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Crew, free_port, url_of
 from tests.support.webhook import Webhook
 
+pytestmark = pytest.mark.thorough
+
 #: Each fault with the change of the role that causes it, the one that ends it, and the reason in the worker's log.
 FAULTS = {
     "password": ("PASSWORD 'new'", "PASSWORD 'old'", "password authentication failed"),
@@ -61,7 +63,7 @@ def site(server, tmp_path):
     site.end()
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("fault", FAULTS)
 def test_tasks_keep_their_attempts_until_the_worker_is_healthy_again(site, fault):
     worker = site.start("--concurrency", "2", DHARA_TEST_DB="dhara", DHARA_TEST_DATABASE='{"CONN_MAX_AGE": 600}')

@@ -5,6 +5,8 @@ import pytest
 from tests.app import warned
 from tests.defaults.rows.open_transactions import aleave_open, leave_open
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "children"])
 def test_a_worker_stores_warnings_before_it_exits(crew, database, commits, new_defaults, flags):

@@ -28,6 +28,8 @@ from django_dhara.database import sql
 from tests.support.polling import until
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

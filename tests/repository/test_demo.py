@@ -36,7 +36,7 @@ from tests.support.polling import until
 from tests.support.rows import a_task
 
 # Marked `fast` because a change in Django would show up in the shop. The long tests are also marked `slow`.
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -488,7 +488,6 @@ def test_a_served_shop_has_an_admin_and_closes_cleanly(demo):
     assert not any(map(lives, demo_pids()))
 
 
-@pytest.mark.slow
 def test_a_database_out_of_reach_is_one_line():
     environment = os.environ | {
         "DATABASE_URL": "postgresql://nobody@127.0.0.1:1/none",

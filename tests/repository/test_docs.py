@@ -25,7 +25,7 @@ from django_dhara.tasks import recurrence, registry
 from django_dhara.testing import assert_scheduled, enqueued, fire, run_all
 from example_project.shop.models import Order, Product
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])
@@ -58,7 +58,7 @@ def test_a_pasted_snippet_keeps_the_other_settings():
     assert pages == {"quickstart", "django-tasks-db", "wagtail", "shards"}
 
 
-def test_every_promise_names_the_tests_that_show_it():
+def test_every_promise_names_quick_tests_that_show_it():
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
     promises = re.findall(r"^\| \d+ \| .*$", page, flags=re.MULTILINE)
     named = [re.findall(r"`(tests/[\w/]+\.py::\w+)`", promise) for promise in promises]
@@ -67,10 +67,10 @@ def test_every_promise_names_the_tests_that_show_it():
         f"{path.relative_to(ROOT)}::{name}"
         for path in ROOT.glob("tests/**/test_*.py")
         for name in re.findall(
-            r"^@pytest\.mark\.promise\n(?:[@ )\]].*\n)*def (\w+)", path.read_text("utf-8"), re.MULTILINE
+            r"^@pytest\.mark\.quick\n(?:[@ )\]].*\n)*def (\w+)", path.read_text("utf-8"), re.MULTILINE
         )
     }
-    assert {test for tests in named for test in tests} == marked
+    assert {test for tests in named for test in tests} - marked == set()
 
 
 def test_every_check_has_a_section():

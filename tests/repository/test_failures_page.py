@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "tests/FAILURES.md"

@@ -61,6 +61,8 @@ from psycopg.pq import ExecStatus
 from tests.support import private_uses
 from tests.support.polling import until
 
+pytestmark = pytest.mark.thorough
+
 ENTRIES = []
 ADVICE = (
     "Find out from the library's source what has changed. Then adapt those files and this entry, so that both work "
@@ -88,7 +90,7 @@ def relies_on(library, names, files, optimization=None):
                 )
                 raise
 
-        return pytest.mark.fast(test)
+        return pytest.mark.versions(test)
 
     return declare
 

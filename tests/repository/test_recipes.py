@@ -40,7 +40,7 @@ from tests.support.polling import until
 from tests.support.processes import free_port
 from tests.support.servers import crew, database  # noqa: F401
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 PAGE = (PROJECT / "docs/howto/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, flags=re.MULTILINE | re.DOTALL))

@@ -57,7 +57,9 @@ def test_cleanup():
 def run(tmp_path):
     def run(*words):
         (tmp_path / "test_it.py").write_text(PROGRAM)
-        (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p xdist.plugin -p tests.support.second_tries")
+        (tmp_path / "pytest.ini").write_text(
+            "[pytest]\naddopts = -p xdist.plugin -p tests.support.second_tries -p tests.support.tiers"
+        )
         ignored = ("PYTEST_", "IS_SECOND_TRY")
         environ = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
         environ |= {"PYTHONPATH": str(PROJECT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.new_site import run_after_start
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: The modules that a site with the admin and one task imports, by package. Add one only if every site needs it.

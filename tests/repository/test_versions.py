@@ -9,7 +9,7 @@ from django.dispatch import Signal
 
 from django_dhara.signals import send_signal
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: These evaluate annotations on Python 3.14.

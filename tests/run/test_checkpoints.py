@@ -14,6 +14,8 @@ from django_dhara.testing import run_all, run_one
 from tests.app import leaky
 from tests.app.models import Note
 
+pytestmark = pytest.mark.thorough
+
 REAL, MANUAL, INLINE = (
     "django_dhara.backend.DharaBackend",
     "django_dhara.testing.ManualBackend",

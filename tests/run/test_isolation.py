@@ -72,6 +72,7 @@ def run(connection, change=lambda cursor: None, end=lambda: None, *, reuse=True)
     return state
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("reuse", [True, False])
 def test_a_setting_does_not_reach_the_next_run(connection, reuse):
     for name, change in CHANGES.items():

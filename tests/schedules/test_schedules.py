@@ -52,7 +52,7 @@ def test_a_slot_starts_one_task(hourly):
     assert schedules.get("hourly").next_slot == at + HOUR
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
     """The second worker acts on what it read before the first one wrote."""
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
@@ -135,7 +135,7 @@ def test_a_worker_that_has_read_a_schedule_before_it_was_changed_starts_nothing(
     assert Task.objects.get().payload["args"] == [2]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_pause_and_resume_start_nothing(hourly):
     at = hourly(add.bind(1)).next_slot
     assert schedules.pause("hourly")
@@ -319,7 +319,7 @@ def test_a_process_without_the_function_keeps_its_schedules(db, monkeypatch):
     assert write(monkeypatch, known=()) == before
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_deploy_starts_no_task_and_keeps_missed_slots(db, monkeypatch):
     rule = cron("0 3 * * *", args=[1])
     [(name, slot)] = write(monkeypatch, rule).items()

@@ -15,7 +15,7 @@ from django_dhara.tasks.schedule_times import NICKNAMES, Cron
 from tests.support import cronie
 from tests.support.effort import examples, some
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 DAY, MICROSECOND = timedelta(days=1), timedelta(microseconds=1)
 
@@ -66,6 +66,7 @@ def span(day):
     return middle - DAY, middle + DAY
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("zone", "day"), CASES)
 def test_slots_match_the_times_at_which_cronie_runs_jobs(zone, day):
     start, end = span(day)

@@ -10,7 +10,7 @@ from django_dhara.models import Worker
 from django_dhara.search import parse, results, sources
 from tests.support.rows import WORKER
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.slow
 
 _FILL = """
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, enqueued_at, finished_at,

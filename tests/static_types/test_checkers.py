@@ -1,6 +1,6 @@
 """mypy and pyright report the wrong uses in uses.py, and nothing in the manual's examples or in the example shop.
 
-These tests need the dependency group `lint`. CI runs them after mypy, whose cache they share.
+These tests need the dependency group `lint`. They share the cache of mypy.
 """
 
 import ast
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]

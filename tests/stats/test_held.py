@@ -1,8 +1,12 @@
 """The counts of held tasks."""
 
+import pytest
+
 from django_dhara import stats
 from django_dhara.stats import current
 from tests.support.rows import a_task
+
+pytestmark = pytest.mark.thorough
 
 
 def test_held_tasks_are_counted_by_what_they_wait_for(db, monkeypatch):

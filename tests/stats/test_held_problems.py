@@ -23,7 +23,7 @@ from tests.support.limits import here, taken
 from tests.support.rows import ago, ahead
 from tests.support.worker_rows import worker_row
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 def told():

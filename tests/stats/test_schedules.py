@@ -15,6 +15,8 @@ from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
+pytestmark = pytest.mark.thorough
+
 
 def a_run(schedule, slot, state):
     """A slot of the schedule, with its task."""

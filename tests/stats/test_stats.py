@@ -23,7 +23,7 @@ from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.mark.parametrize("seconds", [0, 0.0005, 0.001, 0.0011, 0.5, 1, 59.9, 3600, 86_400])
@@ -290,6 +290,7 @@ def since(tally):
     return tally.failing_since or datetime.min.replace(tzinfo=UTC)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", stats.RANGES)
 def test_a_range_has_the_same_sum_before_and_after_the_roll_up(execute, name):
     a_day_of_minutes()
@@ -370,6 +371,7 @@ def test_the_shortest_time_limit_applies_and_ends_with_its_block(transactional_d
 BOUND = {"server_side_binding": True}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [BOUND, {**BOUND, "prepare_threshold": 0}], ids=["bound", "prepared"])
 def test_stats_work_with_server_side_binding(database, options):
     an_afternoon()

@@ -15,7 +15,7 @@ from django_dhara.models import Minute, Quarter, Summary
 from tests.support.minutes import a_minute
 from tests.support.polling import until
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.app.models import Book
 from tests.support.durable_runs import ascripted, bind, deploy, enqueue, fail, scripted, steps
 from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
-pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.fast]  # frames and asyncio differ between versions
+pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.versions]  # frames and asyncio differ between versions
 REFUNDED = ["ship!", "ship!", "refund"]
 
 
@@ -480,7 +480,7 @@ def test_a_declaration_recognizes_the_mark_of_an_inferred_condition(request):
     assert resume(result).state == "COMPLETED"
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_replay_that_returns_early_is_dead(request):
     """A task from before the switch keeps its rules."""
     old = finish(lambda context: context.receive("go"))

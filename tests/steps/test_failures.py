@@ -40,7 +40,11 @@ from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
 from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
-pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.fast]  # frames and asyncio differ between versions
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.usefixtures("db"),
+    pytest.mark.versions,
+]  # frames and asyncio differ between versions
 REPLAY = pytest.mark.parametrize("replay", [False, True], ids=["plain", "replay"])
 
 
@@ -79,7 +83,7 @@ def test_a_fallback_runs_at_once_and_the_failed_step_does_not_run_again(effects,
     assert Step.objects.get(state="FAILED").value == '"Declined: declined with 51"'
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @REPLAY
 def test_a_fallback_that_fails_has_its_own_attempts(effects, replay):
     def body(context):

@@ -12,6 +12,7 @@ def collect(context):
     return sum(len(context.receive(f"part {number}")) for number in range(11))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("backend", ["django_dhara.backend.DharaBackend", "django_dhara.testing.ManualBackend"])
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_a_message_that_the_task_has_no_room_for_is_refused(db, settings, backend, is_waiting):

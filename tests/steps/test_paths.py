@@ -36,7 +36,7 @@ from tests.support.durable_runs import (
 )
 from tests.support.effort import times
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 def warnings(caplog):

@@ -19,6 +19,8 @@ from tests.support.program_reference import verify
 from tests.support.program_runs import World, compiled
 from tests.support.programs import generate
 
+pytestmark = pytest.mark.thorough
+
 #: The number of programs of each form. In the last one, a deploy adds the declarations while the task is under way.
 PROGRAMS = {"inferred": 100, "declared": 60, "declared later": 30}
 

@@ -27,7 +27,7 @@ from tests.support.rows import OTHER_WORKER, WORKER, a_task
 from tests.support.sessions import Operator, at_once, planted, wait
 from tests.support.waits import a_step
 
-pytestmark = pytest.mark.usefixtures("commits")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits")]
 
 FENCE = ("AND lease = %(lease)s AND worker_id = %(worker)s AND state || '' = 'RUNNING'", "")
 SAME_STATE = ("AND state || '' = %(old_state)s", "")
@@ -106,7 +106,7 @@ def books_read():
 # ------------------------------------------------------------------------------------------------ runs against runs
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_run_that_has_lost_its_task_cannot_commit_a_step(guard, other):
     def book():
         note("booked")()
@@ -120,7 +120,7 @@ def test_a_run_that_has_lost_its_task_cannot_commit_a_step(guard, other):
         assert (notes(), Step.objects.count(), type(run.exception)) == ([], 0, LeaseLost)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_run_that_has_lost_its_task_cannot_commit_rows(guard, other):
     def read(book):
         read_book(book)
@@ -149,7 +149,7 @@ def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other, monkeypa
         assert notes() == []
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_frozen_run_does_not_start_a_step_that_its_successor_has_stored(guard, other, callers):
     def body(context):
         context.step("first", note("first"))
@@ -256,7 +256,7 @@ def test_a_worker_that_freezes_before_its_commit_does_not_keep_the_task(guard, o
 # -------------------------------------------------------------------------------------------- messages against waits
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_message_between_the_check_and_the_settle_wakes_the_task(guard, sender):
     result = enqueue(receive)
     run = call(claim())
@@ -319,7 +319,7 @@ def test_a_sender_finds_a_wait_that_began_after_its_snapshot(guard, sender, othe
         assert outcome(result) == "yes"
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_message_that_beats_the_timeout_is_received(guard, sender, callers, other):
     result, [worker] = enqueue(receive), callers(1)
     work()
@@ -334,7 +334,7 @@ def test_a_message_that_beats_the_timeout_is_received(guard, sender, callers, ot
         assert (answer, outcome(result), was_blocked) == ("sent", "yes", True)
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_message_that_loses_to_the_timeout_is_late(guard, sender, other):
     result = enqueue(lambda context: [receive(context), context.sleep("pause", 3600)][0])
     work()
@@ -381,7 +381,7 @@ def test_a_message_that_outlives_its_task_is_deleted(guard, sender):
 # ------------------------------------------------------------------------------------------------------ other waits
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_a_called_task_that_ends_before_its_caller_is_settled_wakes_it(guard, callers):
     result = enqueue(lambda context: context.run("add", add.bind(1)))
     run = call(claim())

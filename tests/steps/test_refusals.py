@@ -37,7 +37,7 @@ METHODS = [
 ]
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("is_noticed", [False, True], ids=["step ends", "step raises"])
 def test_a_canceled_task_does_not_complete_and_skips_nothing_when_it_is_revived(is_noticed):
     def first():
@@ -177,7 +177,7 @@ def pay_with_fallback(context, **options):
         context.step("wallet", note("wallet"))
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_an_error_while_a_step_is_stored_does_not_start_the_fallback():
     def lose_reply():
         raise OperationalError("the server closed the connection")

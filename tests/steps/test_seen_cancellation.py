@@ -58,6 +58,7 @@ def catches(context):
         sleep(60)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("crew")
 def test_an_atomic_task_that_catches_its_cancellation_in_a_child_rolls_back(request, new_defaults):
     request.getfixturevalue("crew").start("--processes", "1", DHARA_LEASE_SECONDS=30)

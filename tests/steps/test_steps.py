@@ -224,6 +224,7 @@ KINDS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("old", "new"), [*permutations(KINDS, 2)])
 def test_a_deploy_cannot_change_the_kind_of_a_stored_step(old, new):
     assert len(KINDS) == len(StepKind)

@@ -1,6 +1,6 @@
 """Sets how many cases the randomized tests try. By default they are quick, and try the same cases in each run.
 
-    EFFORT=50 .venv/bin/pytest -m "not slow" tests/lifecycle/test_model.py
+    EFFORT=50 .venv/bin/pytest tests/lifecycle/test_model.py
 
 tries fifty times as many cases, and different ones on each run.
 """

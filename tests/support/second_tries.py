@@ -66,9 +66,8 @@ class SecondTries:
 
     def _run_again(self, config):
         print("\nRunning the tests whose waits ran out once more, one at a time.", flush=True)
-        environ = {name: value for name, value in os.environ.items() if name != "PART"} | {_IS_SECOND_TRY: "1"}
-        words = [sys.executable, "-m", "pytest", "-q", "-n", "0", "-m", "", *self._expired]
-        return subprocess.run(words, cwd=config.rootpath, env=environ).returncode
+        words = [sys.executable, "-m", "pytest", "-q", "-n", "0", "-m", "", "--tier", "all", *self._expired]
+        return subprocess.run(words, cwd=config.rootpath, env=os.environ | {_IS_SECOND_TRY: "1"}).returncode
 
     def _list(self, fate):
         print(f"\nA wait ran out in these tests, which {fate}:")

@@ -17,7 +17,7 @@ from tests.app.tasks import add
 if django.VERSION >= (6, 1):
     from django.tasks import task as django_task
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.mark.parametrize("one", [add, add.using(run_after=timedelta(minutes=5))], ids=["at once", "later"])

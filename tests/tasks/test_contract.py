@@ -159,7 +159,7 @@ class Holder:
 # ------------------------------------------------------------------------------------------------------- the flags
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_all_four_features_are_supported():
     ours = backend()
     assert isinstance(ours, BaseTaskBackend)
@@ -204,7 +204,7 @@ def local_function():
     return inner
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("function", "message"),
     [
@@ -219,7 +219,7 @@ def test_a_function_that_no_worker_can_find_is_refused_at_decoration(function, m
         task(function)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_of_main_is_refused():
     namespace = {"__name__": "__main__"}
     exec("def f(): pass", namespace)
@@ -227,7 +227,7 @@ def test_a_function_of_main_is_refused():
         task(namespace["f"])
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -259,7 +259,7 @@ def test_an_invalid_option_is_refused(options, message):
     assert str(refused.value).startswith(message)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_queue_that_is_not_in_queues_is_refused():
     with override_settings(TASKS={"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": ["a", "b"]}}):
         assert add.using(queue_name="a").queue_name == "a"
@@ -267,7 +267,7 @@ def test_a_queue_that_is_not_in_queues_is_refused():
             add.using(queue_name="c")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_validation_uses_the_current_backend_configuration(monkeypatch):
     backend = DharaBackend("default", {"QUEUES": [], "OPTIONS": {}})
     async_task, urgent = aadd, add.using(priority=5)
@@ -284,12 +284,12 @@ def test_validation_uses_the_current_backend_configuration(monkeypatch):
         backend.validate_task(add)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_without_names_in_queues_every_queue_is_allowed():
     assert add.using(queue_name="whatever").queue_name == "whatever"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_first_parameter_of_a_function_with_context_is_called_context():
     assert plain_with_context.takes_context
     for code in ("def f(): pass", "def f(other): pass"):
@@ -299,7 +299,7 @@ def test_the_first_parameter_of_a_function_with_context_is_called_context():
             task(takes_context=True)(namespace["f"])
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_an_atomic_coroutine_is_refused():
     with pytest.raises(InvalidTask, match="atomic=True requires a synchronous function"):
         task(atomic=True)(aadd.func)
@@ -316,7 +316,7 @@ def test_a_task_is_validated_again_when_it_is_enqueued(db):
 # ------------------------------------------------------------------------------------------------------- enqueue
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_new_result_has_all_its_fields_set(db):
     before = timezone.now()
     result = add.enqueue(1, b=3)
@@ -333,7 +333,7 @@ def test_a_new_result_has_all_its_fields_set(db):
     assert (result.state, result.duplicate, result.is_canceled, result.progress) == (State.PENDING, False, False, None)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_aenqueue_is_enqueue(db):
     result = async_to_sync(add.aenqueue)(1, b=3)
     assert (result.args, result.kwargs) == ([1], {"b": 3})
@@ -348,7 +348,7 @@ def test_the_backend_itself_enqueues_too(db):
     assert result.id != aresult.id
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("arguments", [((1,), {}), (((1, 2),), {"b": [3, {"c": (4,)}]}), (({1: "a"},), {"b": 1e16})])
 def test_the_result_of_an_enqueue_equals_what_get_result_finds(db, arguments):
     args, kwargs = arguments
@@ -389,7 +389,7 @@ def test_a_rolled_back_enqueue_never_existed(transactional_db):
 # ------------------------------------------------------------------------------------------------------- using
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_using_makes_a_copy():
     changed = add.using(priority=5, queue_name="q", run_after=timezone.now())
     assert (changed.priority, changed.queue_name) == (5, "q")
@@ -399,7 +399,7 @@ def test_using_makes_a_copy():
     assert changed.using() == changed
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_task_has_a_name_a_path_and_can_be_called():
     assert (add.name, add.module_path) == ("add", "tests.tasks.test_contract.add")
     assert add.call(1) == add.func(1) == 3
@@ -433,7 +433,7 @@ def test_a_repeated_idempotency_key_returns_the_existing_task(db):
 # ------------------------------------------------------------------------------------------------------- the stages
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_running_task_sees_itself_running(db):
     result = look.enqueue()
     run_all()
@@ -466,7 +466,7 @@ def lifecycle_execute():
     return sql.on("default")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_successful_task(db):
     result = add.enqueue(1)
     with pytest.raises(ValueError, match="Task has not finished yet"):
@@ -482,7 +482,7 @@ def test_a_successful_task(db):
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_failed_attempt_waits_for_its_retry(db):
     result = fail.enqueue("first")
     run_all()
@@ -499,7 +499,7 @@ def test_a_failed_attempt_waits_for_its_retry(db):
     assert timedelta(seconds=50) < result.task.get_backend().get_result(result.id).task.run_after - timezone.now()
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_dead_task(db):
     result = fail.enqueue()
     starts = []
@@ -543,7 +543,7 @@ def test_discard_retry_and_snooze_set_the_state_and_errors(db, how, state, error
     )
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_canceled_task(db):
     result = add.enqueue(1)
     assert cancel(result.id) == "canceled"
@@ -594,7 +594,7 @@ def test_a_return_value_comes_back_as_json(db, name, value):
     assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, value)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("function", [look, alook], ids=["plain", "async"])
 def test_a_worker_and_the_test_helper_run_the_same_pipeline(transactional_db, function):
     result = function.enqueue()
@@ -606,7 +606,7 @@ def test_a_worker_and_the_test_helper_run_the_same_pipeline(transactional_db, fu
 # ------------------------------------------------------------------------------------------------------- reading
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("id_", ["123", "", "not-an-id", "0" * 100, None, 7])
 def test_a_malformed_id_does_not_exist(db, id_):
     with pytest.raises(TaskResultDoesNotExist):
@@ -615,13 +615,13 @@ def test_a_malformed_id_does_not_exist(db, id_):
         async_to_sync(backend().aget_result)(id_)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_an_unknown_id_does_not_exist(db):
     with pytest.raises(TaskResultDoesNotExist):
         add.get_result(str(uuid4()))
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_result_of_another_task_is_a_mismatch(db):
     result = add.enqueue(1)
     with pytest.raises(TaskResultMismatch, match=r"tests\.tasks\.test_contract\.add"):
@@ -663,7 +663,7 @@ def names(told):
     return [known[(*DJANGOS, *OURS).index(signal)] for signal, *_ in told]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_the_signals_of_a_success(db):
     with heard(*DJANGOS, *OURS) as told:
         result = add.enqueue(1)
@@ -678,7 +678,7 @@ def test_the_signals_of_a_success(db):
     assert results[-1].finished_at is not None
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_task_started_is_sent_for_every_attempt_and_task_finished_once(db):
     with heard(*DJANGOS, *OURS) as told:
         result = fail.enqueue()
@@ -784,7 +784,7 @@ def test_an_on_commit_callback_that_raises_changes_nothing(transactional_db):
     assert result.return_value == 3
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_only_the_final_failure_is_logged_as_an_error_with_a_traceback(db, caplog):
     caplog.set_level(logging.DEBUG, PACKAGE)
     result = fail.enqueue("the reason")
@@ -816,7 +816,7 @@ def test_a_cancellation_is_not_logged_as_an_error(transactional_db, caplog):
 # ------------------------------------------------------------------------------------------------------- backends
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_each_thread_has_a_backend_of_its_own():
     others = []
     thread = threading.Thread(target=lambda: others.append(task_backends["default"]))
@@ -826,7 +826,7 @@ def test_each_thread_has_a_backend_of_its_own():
     assert task_backends["default"] is task_backends["default"]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_changed_settings_make_a_new_backend():
     before = task_backends["default"]
     changed = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "OPTIONS": {"MAX_ATTEMPTS": 9}}}
@@ -837,7 +837,7 @@ def test_changed_settings_make_a_new_backend():
     assert task_backends["default"].settings == before.settings
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_function_decorated_by_django_is_our_task():
     assert type(plain) is Task
     assert isinstance(plain, DjangoTask)
@@ -854,14 +854,14 @@ def test_a_function_decorated_by_django_runs(db):
     assert Row.objects.get(id=results[2].id).max_attempts == 7
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="Django 6.0's own decorator takes no options of ours")
 def test_djangos_own_decorator_takes_our_options():
     decorated = django_task(max_attempts=4, timeout=3, queue_name="q")(add.func)
     assert (decorated.max_attempts, decorated.timeout, decorated.queue_name) == (4, 3, "q")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.skipif(django.VERSION >= (6, 1) or django.VERSION < (6, 0), reason="Of Django 6.0")
 def test_on_django_6_0_our_decorator_is_needed_for_our_options():
     with pytest.raises(TypeError):
@@ -869,14 +869,14 @@ def test_on_django_6_0_our_decorator_is_needed_for_our_options():
     assert task(max_attempts=4)(add.func).max_attempts == 4
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("decorator", [task, django_task], ids=["ours", "django's"])
 def test_the_decorator_refuses_run_after(decorator):
     with pytest.raises(TypeError, match="run_after"):
         decorator(run_after=timezone.now())(add.func)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_tasks_and_results_can_be_pickled(db):
     for each in (add, aadd, fail, add.using(queue_name="q", priority=2, idempotency_key="k", timeout=3)):
         again = pickle.loads(pickle.dumps(each))

@@ -84,7 +84,7 @@ def not_a_task():
     raise AssertionError("a function that is no task must never be called")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_1_task_finished_and_the_error_line_that_mails_admins_come_at_the_end_only(db, listen, caplog):
     told = []
 
@@ -145,7 +145,7 @@ def odd(kind):
     raise ValueError({"nul": "a\0b", "surrogate": "a\ud800b"}[kind])
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_4_tasks_of_a_removed_queue_or_alias_can_still_be_read_and_run(db):
     result = add.using(queue_name="old").enqueue(1)
     with override_settings(TASKS={"default": {"BACKEND": OURS, "QUEUES": ["new"]}}):
@@ -165,7 +165,7 @@ def test_4_a_worker_runs_a_task_of_a_queue_that_is_gone(transactional_db):
     assert result.return_value == 3
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_5_a_task_with_a_missing_function_is_readable_and_stays_pending(db):
     row = a_task(function="shop.gone.send", payload={"args": [1], "kwargs": {}})
     result = task_backends["default"].get_result(str(row.id))
@@ -191,7 +191,7 @@ def test_5_a_module_that_cannot_be_imported_is_a_failed_attempt(db, monkeypatch)
     assert (result.state, result.errors[0].exception_class) == (State.DEAD, RuntimeError)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("path", ["not_a_task", "sys", "Row"])
 def test_5_an_object_that_is_not_a_task_is_never_called(db, path):
     row = a_task(function=f"{__name__}.{path}")
@@ -219,7 +219,7 @@ def test_7_exits_and_interrupts_are_failed_attempts(transactional_db):
         assert (result.state, result.attempts) == (State.DEAD, 1)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_8_run_after_takes_a_timedelta(db, settings, use_tz):
     settings.USE_TZ = use_tz
@@ -229,7 +229,7 @@ def test_8_run_after_takes_a_timedelta(db, settings, use_tz):
     assert timedelta(minutes=59) < waiting.run_at - timezone.now() <= timedelta(hours=1)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("kind", ["immediate.Immediate", "dummy.Dummy"])
 def test_9_our_decorator_works_under_the_test_backends_of_django(kind):
     with override_settings(TASKS={"default": {"BACKEND": f"{PACKAGE}.backends.{kind}Backend"}}):
@@ -238,7 +238,7 @@ def test_9_our_decorator_works_under_the_test_backends_of_django(kind):
         assert decorated.enqueue(1).backend == "default"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize("kind", ["Inline", "Manual"])
 def test_9_our_test_backends_have_our_task_class(kind):
     with override_settings(TASKS={"default": {"BACKEND": f"django_dhara.testing.{kind}Backend"}}):
@@ -265,7 +265,7 @@ def test_10_a_task_of_another_backend_can_be_sent_to_ours(db):
         assert done.return_value == 3
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_11_tasks_run_in_a_test_case_without_harm_to_its_transaction(db):
     """See also testing/test_testing.py, transactions."""
     session = connection.connection
@@ -312,7 +312,7 @@ def test_13_results_are_read_where_they_are_written(db, monkeypatch):
     assert result.return_value == 3
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_14_the_order_is_priority_then_due_time_then_id(db):
     due = [(0, 5), (0, 60), (10, 1), (-10, 90), (0, 60)]
     rows = [
@@ -327,14 +327,14 @@ def test_14_the_order_is_priority_then_due_time_then_id(db):
     assert order == [str(id_) for id_ in (rows[2].id, first, second, rows[0].id, undated.id, rows[3].id)]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_14_long_names_fit(db):
     result = add.using(queue_name="q" * 255, idempotency_key="k" * 255).enqueue(1)
     [done] = run_all()
     assert (done.id, done.task.queue_name) == (result.id, "q" * 255)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_15_a_dead_task_can_be_retried_in_place_or_run_again_as_a_new_one(db):
     dead = fail.enqueue("x")
     run_all(include_scheduled=True)
@@ -350,7 +350,7 @@ def test_15_a_dead_task_can_be_retried_in_place_or_run_again_as_a_new_one(db):
     assert len(dead.errors) == Attempt.objects.filter(task_id=dead.id).count() == 2
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_16_the_late_write_of_an_old_run_matches_no_row(db):
     """See also lifecycle/test_lifecycle.py and lifecycle/test_races.py."""
     execute = sql.on(DEFAULT_DB_ALIAS)
@@ -371,7 +371,7 @@ def test_16_the_late_write_of_an_old_run_matches_no_row(db):
     assert result.return_value == "new"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_1_5_a_backend_whose_settings_are_wrong_does_not_fail_at_import():
     """If `__init__` raised, users would see a traceback instead of a system check message."""
     with override_settings(TASKS={"default": {"BACKEND": OURS, "OPTIONS": {"MAX_ATTEMPTS": "many"}}}):

@@ -14,7 +14,7 @@ from django_dhara.compat import InvalidTask
 from django_dhara.contrib.celery import shared_task
 from tests.app.tasks import add
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 ID = str(uuid.uuid4())
 

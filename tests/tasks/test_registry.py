@@ -27,7 +27,7 @@ def module(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_task_is_found_by_its_path():
     assert registry.resolve("tests.app.tasks.add") is add
 
@@ -44,7 +44,7 @@ def test_a_task_outside_the_tasks_modules_is_imported(module):
     assert registry.resolve("elsewhere.work") is found
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("path", "message"),
     [
@@ -98,7 +98,7 @@ def test_a_failed_import_is_tried_again(module):
     assert registry.resolve("repaired.work").name == "work"
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_copy_with_other_options_does_not_take_the_place_of_the_task():
     add.using(queue_name="elsewhere")
     assert registry.resolve("tests.app.tasks.add").queue_name == "default"
@@ -128,7 +128,7 @@ def test_a_function_that_no_worker_could_find_cannot_be_a_task(monkeypatch):
             task(function)
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("function", "message"), [(nameless, "<lambda> cannot be imported"), (run_as_a_script, "__main__.run_as_a_script")]
 )

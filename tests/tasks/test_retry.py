@@ -19,7 +19,7 @@ from django_dhara.retry import (
     full_jitter,
 )
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 def after(attempts):

@@ -172,6 +172,7 @@ def test_bad_calls_and_answers_are_refused():
     assert stored() == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "enqueue",
     [dhara.enqueue_many, lambda calls: dhara.chain(*calls), lambda calls: dhara.batch(calls[:-1], then=calls[-1])],

@@ -25,7 +25,7 @@ from tests.support.polling import until
 from tests.support.renaming import rename
 
 database, crew = servers.database, servers.crew
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @pytest.fixture(autouse=True)
@@ -159,6 +159,7 @@ SETTINGS = """
 """
 
 
+@pytest.mark.thorough
 def test_a_worker_runs_its_tasks_after_the_targets_have_changed(crew, database, tmp_path):
     changes = [("django", "create_connection"), ("django", "_cursor"), ("psycopg", "_adapters")]
     changes += [("django", "receivers"), ("django_tasks", "create_connection")]

@@ -79,6 +79,7 @@ def test_the_inline_backend_accepts_the_default(dhara_inline):
     assert (count_runs.enqueue(2).return_value, run_all()) == (1, [])
 
 
+@pytest.mark.thorough
 def test_replays_do_not_count_as_runs_and_thin_out_in_a_long_loop(dhara_manual):
     count_runs.enqueue(1100), count_runs.enqueue(1)
     assert [result.return_value for result in run_all(max_runs=2)] == [70, 2]

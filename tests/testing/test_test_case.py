@@ -13,7 +13,7 @@ from django_dhara.testing import assert_enqueued, assert_not_enqueued, published
 from tests.app.by_hand import ship
 from tests.app.tasks import add, enqueue_another
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.versions
 
 
 @override_settings(TASKS={"default": {"BACKEND": "django_dhara.testing.ManualBackend"}})

@@ -203,7 +203,7 @@ def test_the_manual_backend_supports_unique_tasks(settings):
 # --------------------------------------------------------------------------------------------------- several sessions
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_the_existing_task_does_not_start_until_the_duplicate_call_commits(sessions):
     """Otherwise the task would read the data before the caller's change, and nothing would process that change."""
     first = reindex.enqueue(7)
@@ -237,7 +237,7 @@ def test_an_overdue_task_is_no_longer_locked_by_duplicate_calls(sessions):
     assert UniqueKey.objects.get().patience == 20.0
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 def test_concurrent_enqueues_add_one_task_per_key(commits):
     results, errors = [], []
 

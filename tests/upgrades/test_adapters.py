@@ -20,6 +20,8 @@ from django_dhara.worker import Worker
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 
+pytestmark = pytest.mark.thorough
+
 
 def test_each_old_keyword_leads_to_a_parameter():
     for path, keywords in KEYWORDS.items():
@@ -52,7 +54,6 @@ def test_the_flags_of_a_run_can_be_passed_and_set(flag):
         assert getattr(run, flag) is value
 
 
-@pytest.mark.thorough
 def test_the_old_classes_for_suspects_run_a_task_in_a_child(transactional_db):
     backend, ended = task_backends["default"], SimpleQueue()
     [claimed] = claim(sql.on("default"), a_task(lost=1), WORKER)

@@ -9,6 +9,8 @@ from django_dhara.operate.tasks import change
 from tests.app.tasks import add
 from tests.upgrades import versions
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.usefixtures("connection")
 @pytest.mark.parametrize(

@@ -12,6 +12,8 @@ from tests.support.polling import for_as_long_as, until
 from tests.support.upgrades import migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
 
+pytestmark = pytest.mark.thorough
+
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
 
 
@@ -75,7 +77,6 @@ def test_data_of_each_format_survives_one_migrate(both, crews, database, make_ta
     assert last.wait(0) == [3, 3]
 
 
-@pytest.mark.thorough
 def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):
     migrate(connection, [("dhara", "0011_limits_and_links")])
     first, made = add.enqueue(1), tables(connection)

@@ -8,6 +8,8 @@ import pytest
 from tests.upgrades import versions
 from tests.upgrades.garden import Garden
 
+pytestmark = pytest.mark.thorough
+
 REFUSED = "Nothing was changed."
 #: The last version whose databases have the digests of 0001 to 0004 as they were first written.
 RELEASED = "36add36a08f84050d141edcb0ed3b89f2f11345d"
@@ -38,7 +40,7 @@ def only_line(log):
     return line
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_new_migrations_are_applied_and_their_digests_stored(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert "Applying garden.0001_initial... OK" in garden.run()
@@ -49,7 +51,7 @@ def test_new_migrations_are_applied_and_their_digests_stored(garden, database):
     assert ("contenttypes", "0001_initial") in applied
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_changed_migration_is_refused_until_a_person_accepts_it(planted, database):
     planted.change("0002_size", "size int", "size bigint")
     line = only_line(planted.run(code=1))
@@ -174,7 +176,7 @@ def test_migrations_of_an_app_that_left_the_project_are_not_missing(planted, dat
     planted.run("--check")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, database):
     planted.run()
     files = {name: planted.path(name).read_text() for name in ("0002_size", "0003_name")}
@@ -249,7 +251,7 @@ def test_accepting_an_unchanged_migration_reports_nothing_to_accept(planted):
     assert "--accept garden.0009_typo: no such migration is applied." in line
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_check_reports_problems_and_changes_nothing(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert "garden.0001_initial is not applied" in only_line(garden.run("--check", code=1))

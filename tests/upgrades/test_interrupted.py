@@ -7,6 +7,8 @@ from django.db import DatabaseError, router
 from tests.support.processes import Database
 from tests.support.upgrades import ZERO, connected, migrate, migrate_with_cuts, tables
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def connection(database, django_db_blocker):
@@ -22,7 +24,6 @@ def sqlite(tmp_path, django_db_blocker):
         yield connection
 
 
-@pytest.mark.thorough
 def test_migrations_resume_after_an_interruption_at_any_statement(connection):
     assert migrate_with_cuts(connection) > 30
     assert len(tables(connection)) > 8
@@ -57,7 +58,6 @@ def test_an_index_whose_build_was_interrupted_is_rebuilt(connection, database, l
     other.close()
 
 
-@pytest.mark.thorough
 def test_out_of_range_times_are_corrected_and_then_rejected(connection, database):
     migrate(connection, [("dhara", "0004_dead_letters")])
     task = database.add("add", 1)
@@ -77,7 +77,7 @@ def test_out_of_range_times_are_corrected_and_then_rejected(connection, database
     database.rows("UPDATE dhara_queue SET paused_at = 'infinity'")
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_migrations_apply_and_reverse_on_sqlite(sqlite):
     migrate(sqlite)
     assert "dhara_task" in tables(sqlite)
@@ -102,7 +102,6 @@ def test_a_database_that_the_router_excludes_gets_no_tables(kind, request, monke
     migrate(elsewhere, ZERO)
 
 
-@pytest.mark.thorough
 def test_an_out_of_range_expiry_is_corrected_and_then_rejected(connection, database):
     migrate(connection, [("dhara", "0011_limits_and_links")])
     database.add("add", 1)

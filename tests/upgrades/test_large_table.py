@@ -10,7 +10,12 @@ from tests.support.polling import until
 from tests.support.processes import Database
 from tests.upgrades import versions
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])]
+# These tests measure how long a migration blocks other sessions, so nothing else may run at the same time.
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.alone,
+    pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"]),
+]
 
 ROWS = 1_000_000
 #: The longest acceptable delay of an enqueue, in seconds.

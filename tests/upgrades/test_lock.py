@@ -15,6 +15,8 @@ from tests.support.polling import for_as_long_as, until
 from tests.support.processes import Proxy
 from tests.upgrades.garden import Garden
 
+pytestmark = pytest.mark.thorough
+
 #: A migration waits here while the test has this advisory lock.
 GATE = 4_711
 HOLD = f"SELECT pg_advisory_xact_lock({GATE})"
@@ -54,7 +56,7 @@ def gated(garden):
     return garden
 
 
-@pytest.mark.fast
+@pytest.mark.versions
 def test_a_second_process_waits_and_then_finds_nothing_to_migrate(gated, database):
     with closed_gate(database):
         first = gated.start()
@@ -159,7 +161,6 @@ def test_migrating_stops_after_a_migration_closes_the_connection(garden, databas
     assert "has lost its lock" in garden.run(code=1)  # also detected after the last migration
 
 
-@pytest.mark.slow
 def test_waiting_for_the_lock_does_not_block_a_concurrent_index_build(garden, database):
     """A blocking `pg_advisory_lock` would hold a snapshot. The index build would wait for it, and deadlock."""
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
@@ -181,7 +182,6 @@ def test_waiting_for_the_lock_does_not_block_a_concurrent_index_build(garden, da
     assert database.value("SELECT indisvalid FROM pg_index WHERE indexrelid = 'bed_id'::regclass")
 
 
-@pytest.mark.thorough
 def test_each_database_has_a_lock_of_its_own(databases, tmp_path):
     one, other = databases.make(), databases.make()
     garden = Garden(tmp_path, {"default": one.parameters, "other": other.parameters})

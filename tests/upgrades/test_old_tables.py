@@ -23,6 +23,8 @@ from tests.support.api_calls import CALLS, call, scene  # noqa: F401 - a fixture
 from tests.support.polling import until
 from tests.upgrades import versions
 
+pytestmark = pytest.mark.thorough
+
 ADVICE = "manage.py migrate"
 
 

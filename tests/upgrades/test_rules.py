@@ -10,7 +10,7 @@ from django.db.models.functions import Length, Now, Random
 
 from tests.upgrades.rules import faults
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.postgresql, pytest.mark.versions]
 
 LOCK_TIMEOUT = migrations.RunSQL("SET LOCAL lock_timeout = '3s'", migrations.RunSQL.noop)
 INDEX = models.Index(fields=["queue"], name="some_index")

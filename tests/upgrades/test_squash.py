@@ -11,6 +11,8 @@ from django_dhara.database import schema
 from django_dhara.management import migration_digest, migration_history
 from tests.support.upgrades import connected, migrate, tables
 
+pytestmark = pytest.mark.thorough
+
 SQUASHED = ("dhara", schema.SQUASHED_MIGRATION)
 REPLACED = [name for name in schema.migration_names() if name < "0025"]
 #: The planner prefers one of two equal indexes by its age, so the order of the indexes is part of the schema.
@@ -57,7 +59,6 @@ def test_its_stored_digest_stays_the_same():
     assert migration_history.REWRITTEN[digest] == "1:32da31b0a310ec846dd02799cfa118e775014db21cb1abdd5f226fab9e917351"
 
 
-@pytest.mark.thorough
 def test_a_new_database_gets_the_same_schema_in_one_step(migrated):
     (new, steps_of_new), (upgraded, steps_of_upgraded) = migrated(), migrated(REPLACED[0])
     assert (steps_of_new[0], steps_of_upgraded[:23]) == (schema.SQUASHED_MIGRATION, REPLACED[1:])
@@ -66,7 +67,6 @@ def test_a_new_database_gets_the_same_schema_in_one_step(migrated):
         assert new[name] == upgraded[name], name
 
 
-@pytest.mark.thorough
 def test_a_new_database_can_go_back_to_the_previous_format_and_forward_again(migrated):
     catalog, steps = migrated(schema.SQUASHED_MIGRATION, schema.REQUIRED_MIGRATION)
     assert (steps, catalog) == (schema.migration_names()[22:], migrated()[0])
@@ -95,7 +95,6 @@ def test_a_failed_statement_raises_its_own_error_and_leaves_nothing_behind(empty
     assert (tables(empty), MigrationLoader(empty).applied_migrations, caplog.messages) == ({table}, {}, [])
 
 
-@pytest.mark.thorough
 def test_an_execute_wrapper_may_add_statements(empty):
     def add_setting(execute, sql, *arguments):
         return execute(f"SET LOCAL lock_timeout = '5s'; {sql}" if sql.startswith("CREATE") else sql, *arguments)
@@ -105,7 +104,6 @@ def test_an_execute_wrapper_may_add_statements(empty):
     assert "dhara_task" in tables(empty)
 
 
-@pytest.mark.thorough
 def test_fake_initial_does_not_take_older_tables_for_current_ones(empty):
     migrate(empty)
     with empty.cursor() as cursor:

@@ -11,6 +11,8 @@ from tests.support.polling import until
 from tests.support.upgrades import migrate
 from tests.upgrades import versions
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def release():

@@ -16,6 +16,8 @@ from tests.support.polling import until
 from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
 
+pytestmark = pytest.mark.thorough
+
 #: Makes a test use the release before typed arguments, mail and commands as the previous version.
 with_format_2 = pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])
 with_either_release = pytest.mark.parametrize(
@@ -32,7 +34,7 @@ def test_this_version_needs_format_3(checkout):
     assert versions.newest_migration(checkout(versions.THIRD)) == schema.REQUIRED_MIGRATION
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @pytest.mark.parametrize("tables", NAMES)
 def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, database, tables, make_tables):  # C15
     make_tables(tables)
@@ -136,7 +138,7 @@ def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make
     assert old.stop(30) == 0
 
 
-@pytest.mark.promise
+@pytest.mark.quick
 @with_format_2
 def test_the_previous_version_does_not_run_a_task_with_typed_arguments(crews, database, make_tables):
     """Its run fails before the function is called, and the retry succeeds on a new worker."""

@@ -9,6 +9,8 @@ from tests.app import upgraded
 from tests.support.polling import until
 from tests.upgrades import versions
 
+pytestmark = pytest.mark.thorough
+
 with_either_release = pytest.mark.parametrize(
     "release", [versions.THIRD, versions.previous()], ids=["format 3", "previous"]
 )

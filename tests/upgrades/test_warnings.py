@@ -4,6 +4,8 @@ import pytest
 
 from tests.upgrades.versions import NAMES
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("tables", NAMES)
 def test_the_previous_version_erases_and_prunes_warnings(crews, database, tables, make_tables):

@@ -91,6 +91,7 @@ def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
     assert runs.demand(None).limit > 0
 
 
+@pytest.mark.thorough
 def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(runs, take):
     take(MAX_ENDINGS - 1)
     take(1010)

@@ -12,8 +12,9 @@ from django_dhara.worker.claim.suspects import Suspects
 from tests.app.models import Effect
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
 
-@pytest.mark.thorough
+
 def test_worker_runs_suspects_without_pausing_between_them(transactional_db):
     for number in range(5):
         a_task(lost=1, function="tests.app.tasks.count", payload={"args": [f"task {number}"], "kwargs": {}})

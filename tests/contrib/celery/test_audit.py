@@ -26,6 +26,8 @@ from django_dhara.contrib.celery._relay import _warn_about_time_limits
 from django_dhara.contrib.celery._sending import OPTIONS
 from django_dhara.signals import child_started
 
+pytestmark = pytest.mark.thorough
+
 LAYER = celery.__name__
 HEAD = f"""
 import asyncio, dataclasses, datetime, os, pathlib, typing
@@ -928,7 +930,6 @@ def test_eager_mode_and_mail_to_the_admins_are_announced(app, settings, monkeypa
         assert mentions("ADMINS") == (propagates and django.VERSION >= (6, 0))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("line", "expected"),
     [("", ["no Celery app", "W102", "I101"]), ("1 / 0", ["E101", "by zero (in shop.tasks, line 4)"])],

@@ -14,7 +14,7 @@ from django_dhara.testing import run_all
 from tests.app.models import Parcel
 from tests.support.shards import shard_schemas, shards  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("shards")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shards")]
 
 
 @dataclass

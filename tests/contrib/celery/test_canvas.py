@@ -16,7 +16,7 @@ from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupRe
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 SHAPES = {
     "chain": (lambda add, echo: add.s(Decimal(1), 2) | add.s(3) | add.s(4), 10),

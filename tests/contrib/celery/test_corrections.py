@@ -2,8 +2,12 @@
 
 from decimal import Decimal
 
+import pytest
+
 from django_dhara import revive
 from django_dhara.testing import run_all
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_celery_task_keeps_its_other_arguments(app, db):

@@ -7,7 +7,7 @@ import pytest
 from tests.moving.shop import needs
 from tests.support.moving import redis_url, shop  # noqa: F401
 
-pytestmark = [pytest.mark.peers, needs("celery")]
+pytestmark = [pytest.mark.slow, pytest.mark.peers, needs("celery")]
 
 CASES = "tests.contrib.celery.differential"
 SETTINGS = f"""

@@ -17,6 +17,7 @@ def test_eager_calls_do_what_was_recorded_without_a_database():
     assert eager.report("django_dhara.contrib.celery") == RECORDED
 
 
+@pytest.mark.slow
 @pytest.mark.peers
 @pytest.mark.skipif(not find_spec("celery"), reason="Celery is not installed")
 def test_celery_does_what_was_recorded():

@@ -11,6 +11,8 @@ from django_dhara.models import Task as Row
 from django_dhara.models import Worker
 from django_dhara.testing import run_all, run_one
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def workers(db):

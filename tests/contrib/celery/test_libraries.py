@@ -26,6 +26,8 @@ from django_dhara.contrib.celery.app.control import _worker_queues
 from django_dhara.contrib.celery.exceptions import Reject
 from django_dhara.testing import run_all
 
+pytestmark = pytest.mark.thorough
+
 PING = "health_check.contrib.celery.Ping"
 
 

@@ -10,7 +10,7 @@ from tests.moving.shop import TIMEOUT, needs
 from tests.support.moving import redis_url, shop  # noqa: F401
 from tests.support.polling import until
 
-pytestmark = [pytest.mark.peers, needs("tenant_schemas_celery")]
+pytestmark = [pytest.mark.thorough, pytest.mark.peers, needs("tenant_schemas_celery")]
 
 MODULES = {path.stem: path.read_text() for path in Path(__file__).with_name("libraries").glob("[a-z]*.py")}
 SETTINGS = """

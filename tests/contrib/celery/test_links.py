@@ -18,7 +18,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks.celery_hints import BUILT_IN_TASKS
 from django_dhara.testing import run_all, run_one
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from django_dhara.errors import TaskInterrupted
 from django_dhara.models import Task as Row
 from django_dhara.testing import fire_all, run_all
 
-pytestmark = pytest.mark.usefixtures("commits")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits")]
 
 
 class Locks(dict):

@@ -21,6 +21,8 @@ from django_dhara.contrib.celery._unmapped import UNSUPPORTED
 from django_dhara.contrib.celery.contrib.django.task import DjangoTask
 from django_dhara.contrib.celery.utils.dispatch import Signal
 
+pytestmark = pytest.mark.thorough
+
 OURS = celery.__name__
 
 
@@ -64,7 +66,6 @@ except ModuleNotFoundError as error:
 """
 
 
-@pytest.mark.thorough
 def test_the_import_error_has_advice_when_importing_through_the_stand_in():
     printed = subprocess.check_output([sys.executable, "-c", STAND_IN], text=True)
     assert printed.startswith(f"celery.events No module named 'celery.events'. {UNSUPPORTED}")

@@ -11,7 +11,7 @@ from django_dhara.contrib.celery import _order, chord
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 MIXED = {"zebra": 1e22, "b": [{"yy": 10**22, "x": 0.5}, {"x": 1, "yy": 2}], "äb": {"k": {"b": 1, "a": 2}}, "apple": 3}
 KEYS = st.text("abäz€😀", max_size=3)

@@ -12,7 +12,7 @@ import pytest
 from django_dhara.contrib.celery._unmapped import UNSUPPORTED
 from django_dhara.contrib.celery.app.settings import Settings
 
-pytestmark = pytest.mark.peers
+pytestmark = [pytest.mark.slow, pytest.mark.peers]
 
 OURS = "django_dhara.contrib.celery"
 

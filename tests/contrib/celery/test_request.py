@@ -17,6 +17,8 @@ from django_dhara.contrib.celery.exceptions import Ignore, NotSupported, Retry
 from django_dhara.contrib.celery.result import EagerResult
 from django_dhara.testing import run_all, run_one
 
+pytestmark = pytest.mark.thorough
+
 ORDER = {"zebra": Decimal("9.90"), "a": 1}
 
 

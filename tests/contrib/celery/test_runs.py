@@ -31,7 +31,7 @@ from tests.support.admin import page_of
 from tests.support.rows import a_task, ago
 from tests.support.sentry import listening
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 def raising(error):

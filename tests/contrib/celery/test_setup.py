@@ -17,6 +17,8 @@ from django_dhara.contrib.celery.schedules import crontab, running_entries
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 
+pytestmark = pytest.mark.thorough
+
 EARLY = """
 import sys
 from django.conf import settings
@@ -39,7 +41,6 @@ assert not settings.configured and "django_dhara.models" not in sys.modules
 """
 
 
-@pytest.mark.thorough
 def test_an_app_and_its_tasks_can_be_created_before_settings_are_configured():
     subprocess.run([sys.executable, "-c", EARLY], check=True)
 

@@ -23,6 +23,8 @@ from django_dhara.run.state import Stop
 from django_dhara.testing import fire, run_all, run_one
 from tests.app.models import Parcel
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def heard(either_backend):

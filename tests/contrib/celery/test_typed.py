@@ -15,6 +15,8 @@ from django_dhara.testing import run_all
 from tests.app import typed
 from tests.app.models import Parcel
 
+pytestmark = pytest.mark.thorough
+
 
 def test_a_value_that_celerys_json_can_hold_has_no_type_note(db, app):
     @app.task

@@ -15,6 +15,8 @@ from django_dhara.models import Task as Row
 from tests.support.polling import until
 from tests.support.servers import crew, database  # noqa: F401
 
+pytestmark = pytest.mark.thorough
+
 SHOP = "tests.contrib.celery.shop"
 
 
