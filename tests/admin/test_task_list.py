@@ -36,6 +36,8 @@ from tests.support.rows import WORKER, a_task, ago, ahead, an_attempt, everythin
 from tests.support.search import put
 from tests.support.waits import a_step
 
+pytestmark = pytest.mark.thorough
+
 RIGHTS = (*ALL, "move_task", "snooze_task", "delete_task")
 VERBS = {
     "retry": "revive_task",
@@ -73,6 +75,7 @@ def searched(address):
 # What it shows
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(client):
     task = a_task(
@@ -94,6 +97,7 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
     )
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
@@ -103,6 +107,7 @@ def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     )
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 @pytest.mark.parametrize(
     ("state", "columns", "expected"),
@@ -118,12 +123,14 @@ def test_the_time_that_matters_depends_on_the_state(client, state, columns, expe
     assert expected in shown(client.get(LIST))
 
 
+@pytest.mark.quick
 def test_exact_times_are_in_titles(client):
     task = a_task(run_at=ahead(330))
     task.refresh_from_db()
     assert f'title="{task.run_at:%Y-%m-%d %H:%M:%S} UTC">in 5 min</time>' in client.get(LIST).content.decode()
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_the_newest_task_comes_first(client):
     put(seconds_ago=50, function="older.one")
@@ -132,6 +139,7 @@ def test_the_newest_task_comes_first(client):
     assert functions(client.get(LIST, {"o": "-2.3"})) == ["newer.one", "older.one"]
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_within_a_final_state_what_ended_last_comes_first(client):
     put(State.DEAD, 50, function="ended.last", finished_at=ago(1))

@@ -16,6 +16,8 @@ from django_dhara.states import State
 from tests.support.admin import TRACE, a_client, is_not_pressed, page_of, queries, shown
 from tests.support.rows import WORKER, a_task, ago, an_attempt
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def client(db):
@@ -34,6 +36,7 @@ def address(name, task, *more):
 # Tracebacks
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_project_frames_are_shown_and_library_frames_are_folded():
     found = tracebacks.split_traceback(TRACE, "orders.tasks.send_receipt")
@@ -202,6 +205,7 @@ def broken(function, payload):
 SECRET = {"args": [7], "kwargs": {"card": "4111 1111 1111 1111"}}
 
 
+@pytest.mark.quick
 def test_arguments_are_redacted_on_the_page_and_in_the_download(client, settings):
     settings.DHARA = {"REDACT": "tests.admin.test_task_page.without_cards"}
     task = a_task(payload=SECRET)
@@ -236,6 +240,7 @@ def test_the_redact_hook_never_receives_truncated_arguments(client, settings, mo
 # Layout
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_the_page_shows_the_status_then_the_arguments_then_the_error(client):
     task = a_task(State.DEAD, payload={"args": [26], "kwargs": {}}, error_class="builtins.KeyError")
@@ -332,7 +337,6 @@ def fragment(client, task):
     return client.get(address("answer", task, Command.objects.get().pk))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
@@ -422,7 +426,6 @@ def test_a_get_request_does_not_ask_for_a_stack(client):
     assert is_not_pressed(client, address("stack", task), address("change", task))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ages", "columns", "is_shown"),
     [

@@ -34,7 +34,7 @@ from tests.support.minutes import a_minute
 from tests.support.rows import a_task, ago, ahead, an_attempt
 from tests.support.schedules import a_schedule
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db(transaction=True)]
 KINDS = [kind for member in get_args(Kind) for kind in get_args(member) or [member]]
 
 
@@ -60,6 +60,7 @@ def a_backlog(queue="default"):
     return a_task(queue=queue, run_at=ago(100))
 
 
+@pytest.mark.quick
 def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webhook, smtp, settings):
     settings.DHARA |= {"ALERT_EMAILS": "ops@example.com"}
     a_worker()
@@ -82,7 +83,6 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webho
     assert webhook.posted[1]["ended"][0]["key"] == body["began"][0]["key"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_of_problem_has_a_remedy_and_a_page(kind):
     assert isinstance(wording.REMEDIES[kind](), str)
@@ -90,6 +90,7 @@ def test_every_kind_of_problem_has_a_remedy_and_a_page(kind):
     assert a_client(superuser=True).get(f"{url.path}?{url.query}", follow=True).status_code == 200
 
 
+@pytest.mark.quick
 def test_each_function_and_each_worker_is_an_incident_and_a_storm_is_one_message(webhook):
     for number in range(20):
         a_task("DEAD", function=f"shop.tasks.f{number}")
@@ -103,6 +104,7 @@ def test_each_function_and_each_worker_is_an_incident_and_a_storm_is_one_message
     assert [incident["function"] for incident in webhook.posted[1]["began"]] == ["shop.tasks.other"]
 
 
+@pytest.mark.quick
 def test_a_late_worker_that_becomes_lost_is_one_incident(webhook):
     worker = a_worker(heartbeat_at=ago(100))
     for seconds in (100, 1000, 4000):
@@ -473,7 +475,6 @@ def pause():
     Queue.objects.create(backend="default", name="default", paused_at=Now())
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "change", "words"),
     [

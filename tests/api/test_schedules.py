@@ -15,12 +15,13 @@ from tests.support.api import Api, a_secret, problem, rows
 from tests.support.api_schedules import ADD, NEW, put
 from tests.support.rows import a_task, ago
 
-pytestmark = pytest.mark.versions
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
 # Schedules
 
 
+@pytest.mark.quick
 def test_put_creates_a_schedule_like_schedules_set(api):
     answer = put(
         api, "shop/7 report", cron=" 0 3  * * MON ", tz="europe/berlin", queue="mail", priority=7, jitter="5m",
@@ -38,17 +39,20 @@ def test_put_creates_a_schedule_like_schedules_set(api):
     assert not Task.objects.exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("given", [300, 300.0, "300s", "5m", "5 Min", "PT5M", "00:05:00"])
 def test_a_duration_is_accepted_in_several_formats(api, given):
     assert put(api, every=given).json()["every"] == 300
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("times", [{"cron": "0 3 * * *"}, {"every": 3600}])
 def test_jitter_is_measured_against_the_slots_of_the_schedule(api, times):
     assert put(api, **times, jitter=300).json()["jitter"] == 300
     problem(put(api, **times, jitter=86_400), 400, "jitter")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("verb", ["run", "pause", "resume"])
 def test_a_name_may_end_in_a_verb(api, verb):
     path = f"/schedules/nightly/{verb}"
@@ -59,6 +63,7 @@ def test_a_name_may_end_in_a_verb(api, verb):
     assert api.delete(path).json()["changed"] is True
 
 
+@pytest.mark.quick
 def test_a_cron_line_is_stored_in_plain_syntax_and_a_misleading_one_has_a_warning(api):
     answer = put(api, cron="CRON_TZ=europe/berlin 0 22-6 * * ? # nights").json()
     assert (answer["cron"], answer["tz"], answer["warnings"]) == ("0 22-23,0-6 * * *", "Europe/Berlin", [])
@@ -66,6 +71,7 @@ def test_a_cron_line_is_stored_in_plain_syntax_and_a_misleading_one_has_a_warnin
     assert "every(minutes=90)" in warning
 
 
+@pytest.mark.quick
 def test_setting_it_again_changes_it_and_keeps_the_next_slot(api):
     before = put(api, every=3600).json()
     after = put(api, every=3600, payload={"a": 2}).json()

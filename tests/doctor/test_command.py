@@ -15,9 +15,10 @@ from django_dhara import doctor
 from django_dhara.doctor import Severity
 from tests.support.processes import Process, free_port, url_of
 
-pytestmark = pytest.mark.postgresql
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
 
+@pytest.mark.quick
 def test_a_healthy_database_prints_all_is_well(crew):
     command = crew.run("dhara_doctor", DHARA_DRAIN_SECONDS="60")
     assert command.ends(30) == 0
@@ -43,7 +44,6 @@ def test_the_exit_code_reflects_the_severity(patient, crew, change, undo, codes)
     assert ended == codes
 
 
-@pytest.mark.thorough
 def test_findings_can_be_printed_as_json(patient, crew):
     patient.does("ALTER TABLE dhara_task RESET (fillfactor)")
     command = crew.run("dhara_doctor", "--format", "json", DHARA_DRAIN_SECONDS="60")
@@ -57,7 +57,6 @@ def test_findings_can_be_printed_as_json(patient, crew):
     assert finding["title"] == title_of("dhara.D043")
 
 
-@pytest.mark.thorough
 def test_an_unreachable_database_is_reported_without_a_traceback(crew):
     command = crew.run("dhara_doctor", DATABASE_URL=f"postgresql://nobody@127.0.0.1:{free_port()}/none")
     assert command.ends(30) == 2
@@ -83,7 +82,6 @@ def title_of(id_):
     return next(trouble.title for trouble in doctor.troubles() if trouble.id == id_)
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(shutil.which("script") is None, reason="needs script, of Debian's bsdutils")
 def test_terminal_output_is_colored_unless_no_color_is_set(patient, tmp_path):
     patient.does("ALTER TABLE dhara_task RESET (fillfactor)")

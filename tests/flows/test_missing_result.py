@@ -12,7 +12,7 @@ from tests.app.steps import echo, give, give_atomically, report, use_result
 from tests.support.flows import claim, here, now
 from tests.support.rows import WORKER, an_ending
 
-pytestmark = [pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
 
 CAUSES = {"fraction": r"result\.total.*Fraction", "large": "exceeds the limit of"}
 
@@ -23,6 +23,7 @@ def any_backend(request, settings):
         settings.TASKS = {"default": {"BACKEND": f"django_dhara.testing.{request.param}"}}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("what", CAUSES)
 def test_reading_a_missing_result_raises_an_error_with_the_cause(any_backend, what, atomic):
@@ -34,6 +35,7 @@ def test_reading_a_missing_result_raises_an_error_with_the_cause(any_backend, wh
             read()
 
 
+@pytest.mark.quick
 def test_a_missing_result_fails_tasks_that_use_it_but_not_those_that_only_wait(any_backend):
     given = give.enqueue("fraction")
     taker, waiter = echo.enqueue(given), echo.using(after=given).enqueue("ran")

@@ -22,6 +22,8 @@ from tests.support.plans import fill
 from tests.support.polling import until
 from tests.support.rows import WORKER, a_task, ago, ahead, fresh
 
+pytestmark = pytest.mark.thorough
+
 WANTED = [
     pytest.param(QueueSelection("default"), id="all queues"),
     pytest.param(QueueSelection("default", ("a", "b", "default")), id="named queues"),
@@ -243,7 +245,6 @@ def test_full_scans_take_a_tenth_of_the_time_if_functions_are_excluded(clock, em
     assert 0.05 < in_full_scans / (clock[0] - 100) < 0.105
 
 
-@pytest.mark.thorough
 def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long
     backend = task_backends["default"]

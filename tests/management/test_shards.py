@@ -13,7 +13,7 @@ from django_dhara.tasks.backends import get_dhara_backend
 from tests.app.sharded import work
 from tests.support.shards import SHARDS, shard_schemas, shards, take_down  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("shards")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shards")]
 
 
 def run(*words, output=None):

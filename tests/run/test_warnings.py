@@ -14,6 +14,8 @@ from tests.app.tasks import add
 from tests.defaults.rows.open_transactions import leave_open
 from tests.support.durable_runs import enqueue
 
+pytestmark = pytest.mark.thorough
+
 INSERT = "INSERT INTO app_note (text) VALUES ('lost')"
 
 
@@ -29,6 +31,7 @@ def kinds(result):
     return [warning.kind for warning in result.warnings]
 
 
+@pytest.mark.quick
 def test_a_failed_callback_leaves_its_traceback_and_is_not_retried(either):
     result = warned.pay.enqueue()
     assert (kinds(result), result.state) == (["failed_after_commit"], "COMPLETED")
@@ -36,10 +39,12 @@ def test_a_failed_callback_leaves_its_traceback_and_is_not_retried(either):
     assert Note.objects.get().text == "paid"
 
 
+@pytest.mark.quick
 def test_a_replay_on_another_path(either):
     assert kinds(warned.ship.enqueue()) == ["path_changed"]
 
 
+@pytest.mark.quick
 def test_a_result_that_is_lost_or_changed(either):
     results = map(warned.give.enqueue, ("object", "nan", "none"))
     assert list(map(kinds, results)) == [["result_lost"], ["value_changed"], []]

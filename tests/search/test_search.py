@@ -19,6 +19,8 @@ from tests.support.effort import examples
 from tests.support.rows import OTHER_WORKER, WORKER, ago, ahead
 from tests.support.search import put
 
+pytestmark = pytest.mark.thorough
+
 NOW = datetime(2026, 11, 30, 12, 0, tzinfo=UTC)
 
 
@@ -39,6 +41,7 @@ def problems(text):
 # The language
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 @pytest.mark.parametrize(
     ("text", "expected"),
@@ -61,6 +64,7 @@ def test_a_text_is_taken_apart_into_terms(text, expected):
     assert terms(text) == expected
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 @pytest.mark.parametrize(
     ("text", "position", "word", "message", "corrected"),
@@ -100,6 +104,7 @@ def test_a_syntax_error_has_a_position_and_a_remedy(text, position, word, messag
     assert not corrected or parse(corrected)
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_all_problems_are_reported_and_corrected_at_once():
     error = problems("stat:dead queue:x staet:dead")
@@ -107,6 +112,7 @@ def test_all_problems_are_reported_and_corrected_at_once():
     assert error.corrected == "state:dead queue:x state:dead"
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 @pytest.mark.parametrize("text", ["x" * 2001, " ".join(map(str, range(MAX_TERMS + 1))), "queue:" + "a," * 100 + "a"])
 def test_a_search_that_is_too_long_is_refused(text):
@@ -332,7 +338,6 @@ def test_a_count_is_exact_up_to_a_bound(shop):
     assert search.count("default", Search(), most=2).estimate is not None
 
 
-@pytest.mark.thorough
 @examples(8)
 @given(asked=searches, size=st.integers(1, 4), window=st.integers(1, 5))
 def test_all_pages_together_equal_a_full_scan(everything_of_the_shop, asked, size, window):

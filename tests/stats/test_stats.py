@@ -23,9 +23,10 @@ from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
 
-pytestmark = pytest.mark.versions
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seconds", [0, 0.0005, 0.001, 0.0011, 0.5, 1, 59.9, 3600, 86_400])
 def test_a_duration_goes_into_the_smallest_bucket_that_fits(seconds):
     number = bucket(seconds)
@@ -33,10 +34,12 @@ def test_a_duration_goes_into_the_smallest_bucket_that_fits(seconds):
     assert number == 0 or seconds > upper_bound(number - 1)
 
 
+@pytest.mark.quick
 def test_a_time_beyond_the_last_bucket_is_in_the_last():
     assert bucket(10**9) == stats.BUCKETS
 
 
+@pytest.mark.quick
 def test_a_percentile_is_interpolated_inside_its_bucket():
     histogram = {0: 50, 10: 45, 20: 5}
     assert [percentile(histogram, share) for share in (0.25, 0.5, 0.95)] == [
@@ -49,6 +52,7 @@ def test_a_percentile_is_interpolated_inside_its_bucket():
     assert percentile({}, 0.5) is None
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("share", [0.5, 0.95, 0.99])
 def test_a_percentile_is_off_by_less_than_the_width_of_a_bucket(share):
     times = sorted(map(random.Random(7).lognormvariate, [-2.0] * 5000, [1.5] * 5000))
@@ -60,6 +64,7 @@ def an_event(what="completed", run=0.1, wait=0.2, queue="mail", function="shop.s
     return Event("default", queue, function, what, run, wait)
 
 
+@pytest.mark.quick
 def test_flushes_of_one_minute_add_up_in_one_row(execute):
     recorder = Recorder(uuid4())
     for events in ([an_event(), an_event("failed", run=4.0)], [an_event(), an_event("dead", run=None, wait=None)]):
@@ -74,6 +79,7 @@ def test_flushes_of_one_minute_add_up_in_one_row(execute):
     assert len(rows) == len({row.minute for row in rows})
 
 
+@pytest.mark.quick
 def test_nothing_recorded_writes_nothing(execute):
     Recorder(uuid4()).flush(execute)
     assert not Minute.objects.exists()
@@ -223,7 +229,6 @@ def move_minutes(execute):
 PLANTED = {"copied_and_then_deleted": copied_and_then_deleted, "without_adding": without_adding}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("bug", ["", *PLANTED])
 def test_concurrent_rollups_move_each_minute_once(sessions, monkeypatch, bug):
     if bug:  # the test must detect the planted bug
@@ -290,7 +295,6 @@ def since(tally):
     return tally.failing_since or datetime.min.replace(tzinfo=UTC)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", stats.RANGES)
 def test_a_range_has_the_same_sum_before_and_after_the_roll_up(execute, name):
     a_day_of_minutes()
@@ -371,7 +375,6 @@ def test_the_shortest_time_limit_applies_and_ends_with_its_block(transactional_d
 BOUND = {"server_side_binding": True}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("options", [BOUND, {**BOUND, "prepare_threshold": 0}], ids=["bound", "prepared"])
 def test_stats_work_with_server_side_binding(database, options):
     an_afternoon()

@@ -19,7 +19,11 @@ from tests.app.models import Book
 from tests.support.durable_runs import ascripted, bind, deploy, enqueue, fail, scripted, steps
 from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
-pytestmark = [pytest.mark.usefixtures("db"), pytest.mark.versions]  # frames and asyncio differ between versions
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.usefixtures("db"),
+    pytest.mark.versions,
+]  # frames and asyncio differ between versions
 REFUNDED = ["ship!", "ship!", "refund"]
 
 
@@ -54,6 +58,7 @@ def deliver(effects, context, form="cleanup", fails=ALWAYS, error=Declined):
         raise
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("fails", "expected"), [(1, ["ship!", "ship"]), (ALWAYS, [*REFUNDED, "apology"])])
 def test_the_raise_after_a_cleanup_is_evaluated_once_and_only_at_the_end(effects, no_source, fails, expected):
     def give_up():
@@ -72,6 +77,7 @@ def test_the_raise_after_a_cleanup_is_evaluated_once_and_only_at_the_end(effects
     assert effects == expected
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("error", "expected"), [(Discard, ["ship!", "refund"]), (Snooze, ["ship!"] * 3 + ["ship"])])
 def test_cleanup_waits_exactly_if_another_run_follows(effects, no_source, error, expected):
     finish(partial(deliver, effects, fails=3, error=error))

@@ -21,7 +21,7 @@ from django_dhara.testing import run_all
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
 from tests.support.durable_runs import call, claim, enqueue, finish, note, notes, outcome, row, settle, work
 
-pytestmark = pytest.mark.usefixtures("db")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("db")]
 
 KEYS = {
     Book: [-1, 0, 2, 9, 10, 11, 100],
@@ -36,6 +36,7 @@ def books(count=5):
     return [book.pk for book in Book.objects.bulk_create(Book() for _ in range(count))]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("model", KEYS)
 def test_each_row_is_visited_once_in_the_order_of_its_key_despite_failures(model, atomic):
@@ -53,6 +54,7 @@ def test_each_row_is_visited_once_in_the_order_of_its_key_despite_failures(model
     assert notes() == [str(instance.pk) for instance in model.objects.order_by(*order)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("model", KEYS)
 def test_the_function_may_delete_its_row(model):
     for key in KEYS[model]:

@@ -33,7 +33,7 @@ from tests.support.durable_runs import (
 )
 from tests.support.flows import prune
 
-pytestmark = pytest.mark.usefixtures("db")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("db")]
 HOUR = 3600
 
 
@@ -66,6 +66,7 @@ def called(result):
     return Task.objects.exclude(id=result.id).order_by("id")
 
 
+@pytest.mark.quick
 def test_only_the_named_sleep_is_skipped():
     result = enqueue(lambda context: [context.sleep(name, HOUR) for name in ("first", "second")], idempotency_key=7)
     other = enqueue(lambda context: context.sleep("first", HOUR))
@@ -77,6 +78,7 @@ def test_only_the_named_sleep_is_skipped():
     assert (outcome(other), row(result).run_at > timezone.now()) == ("PENDING", True)
 
 
+@pytest.mark.quick
 def test_skipping_ends_no_other_wait_and_no_sleep_of_a_finished_task():
     receiver = enqueue(lambda context: context.receive("wait", timeout=HOUR))
     canceled = enqueue(lambda context: context.sleep("wait", HOUR))

@@ -27,6 +27,8 @@ from django_dhara.testing import run_all
 from django_dhara.worker import Worker
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, an_ending
 
+pytestmark = pytest.mark.thorough
+
 PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 OURS = "django_dhara.backend.DharaBackend"
 
@@ -84,6 +86,7 @@ def not_a_task():
     raise AssertionError("a function that is no task must never be called")
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_1_task_finished_and_the_error_line_that_mails_admins_come_at_the_end_only(db, listen, caplog):
     told = []
@@ -104,6 +107,7 @@ def test_1_task_finished_and_the_error_line_that_mails_admins_come_at_the_end_on
     assert (told, errors()) == ([State.DEAD], [PACKAGE])
 
 
+@pytest.mark.quick
 def test_2_signals_are_robust_and_their_sender_is_the_class(transactional_db, listen):
     told = []
 
@@ -123,6 +127,7 @@ def test_2_signals_are_robust_and_their_sender_is_the_class(transactional_db, li
     assert told == [DharaBackend] * 3
 
 
+@pytest.mark.quick
 def test_3_texts_that_postgresql_refuses_end_a_run_like_any_other(transactional_db):
     failed, nul, nan = fail.enqueue("a"), give.enqueue("nul"), give.enqueue("nan")
     Row.objects.filter(id=failed.id).update(payload={"args": [], "kwargs": {"message": "x"}}, max_attempts=1)
@@ -145,6 +150,7 @@ def odd(kind):
     raise ValueError({"nul": "a\0b", "surrogate": "a\ud800b"}[kind])
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_4_tasks_of_a_removed_queue_or_alias_can_still_be_read_and_run(db):
     result = add.using(queue_name="old").enqueue(1)

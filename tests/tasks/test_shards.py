@@ -30,7 +30,7 @@ from tests.support import mail
 from tests.support.mail_settings import mail_settings
 from tests.support.shards import SHARDS, shard_schemas, sharded_tasks, shards, stored, take_down  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("shards")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shards")]
 
 
 @pytest.fixture
@@ -57,6 +57,7 @@ def errors():
 # ------------------------------------------------------------------------------------------------- choosing a shard
 
 
+@pytest.mark.quick
 def test_the_router_gets_the_arguments_by_name_however_they_are_passed():
     results = [work.enqueue("eu:a"), work.enqueue(tenant="us:b"), async_to_sync(work.aenqueue)("home:c")]
     assert [(result.backend, result.task.backend) for result in results] == [
@@ -65,10 +66,12 @@ def test_the_router_gets_the_arguments_by_name_however_they_are_passed():
     assert stored() == [("eu", "work"), ("us", "work"), ("home", "work")]
 
 
+@pytest.mark.quick
 def test_the_router_may_return_the_alias_of_a_database():
     assert work.enqueue("db_us:a").backend == shard_for(work.bind("db_us:a")) == "us"
 
 
+@pytest.mark.quick
 def test_a_task_commits_and_rolls_back_with_its_tenants_rows():
     with transaction.atomic(using="db_eu"):
         Note.objects.using("db_eu").create()
@@ -77,6 +80,7 @@ def test_a_task_commits_and_rolls_back_with_its_tenants_rows():
     assert stored() == shards_with(Note) == []
 
 
+@pytest.mark.quick
 def test_an_open_transaction_chooses_the_shard_unless_there_are_several():
     with transaction.atomic(using="db_us"):
         assert work.enqueue().backend == "us"
@@ -84,6 +88,7 @@ def test_an_open_transaction_chooses_the_shard_unless_there_are_several():
             work.enqueue()
 
 
+@pytest.mark.quick
 def test_the_transactions_of_a_test_case_do_not_choose_a_shard():
     class Case(TestCase):
         databases = frozenset(SHARDS.values())
@@ -95,6 +100,7 @@ def test_the_transactions_of_a_test_case_do_not_choose_a_shard():
     assert shard == "us"
 
 
+@pytest.mark.quick
 def test_a_call_cannot_join_calls_in_a_shard_that_its_backend_lacks(settings):
     tasks = sharded_tasks()
     settings.TASKS = {**tasks, "europe": {**tasks["default"], "OPTIONS": {"SHARDS": ["eu"]}}}
@@ -102,6 +108,7 @@ def test_a_call_cannot_join_calls_in_a_shard_that_its_backend_lacks(settings):
         dhara.enqueue_many([work.bind("us:a"), work.using(backend="europe").bind()])
 
 
+@pytest.mark.quick
 def test_a_model_instance_chooses_the_shard_and_is_loaded_from_it():
     notes = [Note.objects.using(alias).create(pk=1, text=shard) for shard, alias in SHARDS.items()]
     assert [sharded.read_note.enqueue(note).backend for note in notes] == list(SHARDS)
@@ -172,7 +179,6 @@ def test_bad_calls_and_answers_are_refused():
     assert stored() == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "enqueue",
     [dhara.enqueue_many, lambda calls: dhara.chain(*calls), lambda calls: dhara.batch(calls[:-1], then=calls[-1])],

@@ -19,7 +19,7 @@ from tests.app.limited import API, LEDGER, sync
 from tests.app.steps import echo, find_nothing, report, total, wait_for_itself
 from tests.support.flows import now, states
 
-pytestmark = pytest.mark.versions
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 HOUR = timedelta(hours=1)
 RAN = []
@@ -57,6 +57,7 @@ def only(*names):
     return pytest.mark.parametrize("backend", cases, indirect=True)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("first", "expected", "words"),
     [
@@ -74,6 +75,7 @@ def test_the_when_option_selects_which_upstream_outcomes_release_a_task(first, e
     assert (waiters[0].waits_for(), waiters[1].reason) == (words, None if words else NOT_NEEDED)
 
 
+@pytest.mark.quick
 def test_a_chain_waits_for_added_tasks_even_across_an_empty_step():
     echo.enqueue("of no flow")
     last = chain(step.bind("a", "b", "c"), [], step.using(priority=9).bind("d"))
@@ -81,6 +83,7 @@ def test_a_chain_waits_for_added_tasks_even_across_an_empty_step():
     assert ("".join(RAN), last.flow.counts()["COMPLETED"]) == ("abcd", 4)
 
 
+@pytest.mark.quick
 def test_results_become_arguments():
     summed = total.enqueue(enqueue_many(map(echo.bind, range(12))))
     last, alert = echo.enqueue({"sum": summed}), report.using(when="dead").enqueue(step.enqueue("dies"))

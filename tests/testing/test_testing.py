@@ -55,6 +55,8 @@ from django_dhara.worker import Worker
 from tests.app.models import Note
 from tests.support.rows import a_task
 
+pytestmark = pytest.mark.thorough
+
 # Make the plugin's fixtures available even if the package is not installed.
 dhara_inline, dhara_manual, dhara_run_all = plugin.dhara_inline, plugin.dhara_manual, plugin.dhara_run_all
 
@@ -266,6 +268,7 @@ def tell_types(context, value):
 # ------------------------------------------------------------------------------------------------------- run_all
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_run_all_runs_every_ready_task_and_returns_the_results(db):
     first, second = write.enqueue("a"), write.using(priority=5).enqueue("b")
@@ -278,12 +281,14 @@ def test_run_all_runs_every_ready_task_and_returns_the_results(db):
     assert run_all() == []
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_what_a_task_enqueues_runs_too(db):
     chain.enqueue(3)
     assert [result.args for result in run_all()] == [[3], [2], [1], [0]]
 
 
+@pytest.mark.quick
 def test_a_task_that_becomes_ready_again_has_one_result(db):
     fail.enqueue()
     [result] = run_all(include_scheduled=True)
@@ -291,6 +296,7 @@ def test_a_task_that_becomes_ready_again_has_one_result(db):
     assert notes() == ["before"] * 3
 
 
+@pytest.mark.quick
 def test_only_the_wanted_queues_are_served(db):
     for queue in ("a", "b", "c"):
         write.using(queue_name=queue).enqueue(queue)
@@ -301,6 +307,7 @@ def test_only_the_wanted_queues_are_served(db):
         run_all(queues="b")
 
 
+@pytest.mark.quick
 def test_a_paused_queue_is_not_served(db):
     write.enqueue("a")
     write.using(run_after=timedelta(hours=1)).enqueue("b")
@@ -308,6 +315,7 @@ def test_a_paused_queue_is_not_served(db):
     assert run_all(include_scheduled=True) == []
 
 
+@pytest.mark.quick
 def test_one_task_at_a_time_can_be_run(db):
     write.enqueue("a")
     write.enqueue("b")
@@ -317,7 +325,6 @@ def test_one_task_at_a_time_can_be_run(db):
     assert run_one() is None
 
 
-@pytest.mark.thorough
 def test_run_all_raises_if_a_task_keeps_enqueuing_itself(db):
     chain.enqueue(100)
     with pytest.raises(RuntimeError, match=r"after 10 runs.*test_testing\.chain \(10\)"):
@@ -325,6 +332,7 @@ def test_run_all_raises_if_a_task_keeps_enqueuing_itself(db):
     assert len(run_all(max_runs=91)) == 91
 
 
+@pytest.mark.quick
 def test_no_thread_and_no_connection_is_opened(db, monkeypatch):
     monkeypatch.setattr(psycopg.Connection, "connect", None)
     monkeypatch.setattr(threading.Thread, "start", None)
@@ -333,6 +341,7 @@ def test_no_thread_and_no_connection_is_opened(db, monkeypatch):
     assert len(run_all()) == 2
 
 
+@pytest.mark.quick
 @pytest.mark.versions
 def test_async_functions_run_on_the_connection_of_the_test(db, monkeypatch):
     monkeypatch.setattr(psycopg.Connection, "connect", None)
@@ -1123,7 +1132,6 @@ def project(tmp_path):
     return run
 
 
-@pytest.mark.thorough
 @pytest.mark.versions
 def test_the_plugin_leaves_projects_without_django_settings_alone(project):
     code = (
@@ -1140,7 +1148,6 @@ def test_the_plugin_leaves_projects_without_django_settings_alone(project):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.thorough
 def test_the_plugin_can_be_switched_off(project):
     done = project("def test(dhara_manual): pass\n", "-p", "no:django_dhara")
     assert "fixture 'dhara_manual' not found" in done.stdout
@@ -1161,7 +1168,6 @@ CONFIGURED = (
 )
 
 
-@pytest.mark.thorough
 def test_pytests_report_of_a_failing_test_says_why_its_tasks_failed(project):
     code = CONFIGURED + (
         "from django.test import SimpleTestCase\n"
@@ -1190,7 +1196,6 @@ def test_pytests_report_of_a_failing_test_says_why_its_tasks_failed(project):
     assert "Tasks that failed" not in nothing
 
 
-@pytest.mark.thorough
 def test_the_plugin_gives_its_fixtures(project):
     code = CONFIGURED + (
         "from django_dhara.testing import assert_enqueued\n"

@@ -21,19 +21,21 @@ from django_dhara.models import Task as Row
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 
 def row(result):
     return Row.objects.get(id=result.native.id)
 
 
+@pytest.mark.quick
 def test_a_plain_task_is_a_plain_row_that_runs_at_most_once(add):
     stored = row(add.delay(1, y=2))
     assert (stored.function, stored.queue, stored.max_attempts) == ("add", "default", 1)
     assert (stored.payload["args"], stored.payload["kwargs"], add.native.max_lost) == ([1], {"y": 2}, 1)
 
 
+@pytest.mark.quick
 def test_a_call_vanishes_with_its_transaction(add):
     with transaction.atomic():
         result = add.delay(1, 2)
@@ -41,6 +43,7 @@ def test_a_call_vanishes_with_its_transaction(add):
     assert (result.state, Row.objects.count()) == ("PENDING", 0)
 
 
+@pytest.mark.quick
 def test_arguments_and_results_keep_their_types(app):
     values = [
         datetime(2030, 1, 2, 3, tzinfo=UTC),
@@ -58,6 +61,7 @@ def test_arguments_and_results_keep_their_types(app):
     assert (result.args, result.kwargs) == ([values], {"context": {"nested": values}})
 
 
+@pytest.mark.quick
 def test_invalid_arguments_raise_an_error_that_identifies_them(add):
     loop = []
     loop.append(loop)
@@ -73,23 +77,27 @@ def test_invalid_arguments_raise_an_error_that_identifies_them(add):
         add.apply_async((1, 2), countdown="soon")
 
 
+@pytest.mark.quick
 def test_options_become_columns(echo):
     stored = row(echo.apply_async(countdown=10, expires=20, queue="mail", priority=3, time_limit=7))
     assert (stored.queue, stored.priority, stored.timeout) == ("mail", 3, 7)
     assert [(each - stored.enqueued_at).seconds for each in (stored.run_at, stored.expires_at)] == [10, 20]
 
 
+@pytest.mark.quick
 def test_a_naive_eta_is_in_utc(echo, settings):
     settings.TIME_ZONE = "Asia/Tokyo"
     assert row(echo.apply_async(eta=datetime(2040, 1, 1))).run_at == datetime(2040, 1, 1, tzinfo=UTC)
 
 
+@pytest.mark.quick
 def test_a_negative_countdown_or_expiry_is_accepted(echo):
     results = [echo.apply_async(countdown=-1), echo.apply_async(expires=-1)]
     run_all()
     assert [each.state for each in results] == ["SUCCESS", "REVOKED"]
 
 
+@pytest.mark.quick
 def test_a_priority_may_be_given_as_text(echo):
     assert [row(echo.apply_async(priority=text)).priority for text in ("3", "-1")] == [3, -1]
 
