@@ -315,6 +315,7 @@ SEARCHES = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("text", SEARCHES)
 def test_each_search_finds_the_expected_tasks(shop, text):
     assert named(shop, found(text)) == SEARCHES[text]
