@@ -7,12 +7,9 @@ to run `migrate`.
 
 from __future__ import annotations
 
-import pkgutil
-
 import psycopg
 
-from django_dhara import migrations
-from django_dhara.database.sql import Execute
+from django_dhara.database.sql import Execute, migration_files
 
 #: The newest migration that this version needs. It is never newer than the last one of the previous release.
 #: This lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section
@@ -26,8 +23,7 @@ _APPLIED_MIGRATIONS = "/* dhara:migrations */ SELECT name FROM django_migrations
 
 def migration_names() -> list[str]:
     """Return the names of this version's migrations in order, without the squashed one."""
-    names = (module.name for module in pkgutil.iter_modules(migrations.__path__))
-    return sorted(name for name in names if not name.startswith("_") and name != SQUASHED_MIGRATION)
+    return [name for name in migration_files() if name != SQUASHED_MIGRATION]
 
 
 def missing_migrations(execute: Execute) -> list[str]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from pkgutil import iter_modules
 from traceback import walk_stack
 from typing import Any, TypeVar, cast
@@ -21,7 +22,6 @@ from django.db import DatabaseError, OperationalError, connections, models, tran
 from django.db.models.expressions import Expression
 from psycopg import sql
 
-from django_dhara import migrations
 from django_dhara.database import direct, prepared
 
 #: Runs one statement with named parameters and returns its rows.
@@ -174,10 +174,15 @@ def _get_setup_hint(alias: str, error: DatabaseError) -> str | None:
     return None
 
 
+def migration_files() -> list[str]:
+    """Return the names of all migrations in order. They are read from their folder, because they import the models."""
+    folder = Path(__file__).parents[1] / "migrations"
+    return sorted(module.name for module in iter_modules([str(folder)]) if module.name[0].isdigit())
+
+
 def _how_to_migrate(alias: str) -> str:
     if any(frame.f_globals.get("__name__") == "django.db.migrations.migration" for frame, _ in walk_stack(None)):
-        latest = max(module.name for module in iter_modules(migrations.__path__) if module.name[0].isdigit())
-        return f'Add ("dhara", "{latest}") to the dependencies of your migration.'
+        return f'Add ("dhara", "{migration_files()[-1]}") to the dependencies of your migration.'
     return f"Run `manage.py migrate --database {alias}`. If the tables exist, check the search_path."
 
 

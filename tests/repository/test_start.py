@@ -24,7 +24,6 @@ AT_START = {
     "encoding": "annotations calls ids jsonb ordered payload rare_options restore snapshots tracebacks typed",
     "flows": "groups inputs operations tally",
     "mail": "checks options",
-    "migrations": "",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
     "workers",
     "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery instances "

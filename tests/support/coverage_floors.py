@@ -7,10 +7,13 @@ from pathlib import Path
 CORE = ("lifecycle", "worker", "run", "maintenance", "pruning", "steps", "flows", "limits", "access")
 #: The percentage of its lines and branches that the tests must reach in each folder.
 FLOORS = {f"django_dhara/{folder}/": 95 for folder in CORE} | {"django_dhara/": 90}
+#: Files that count for a folder although they are in another one.
+ALSO = {"django_dhara/limits/": ("django_dhara/tasks/limits.py", "django_dhara/tasks/limit_keys.py")}
 
 
 def percentage(report, folder):
-    files = [file["summary"] for name, file in report["files"].items() if name.startswith(folder)]
+    paths = (folder, *ALSO.get(folder, ()))
+    files = [file["summary"] for name, file in report["files"].items() if name.startswith(paths)]
     covered = sum(file["covered_lines"] + file["covered_branches"] for file in files)
     return 100 * covered / sum(file["num_statements"] + file["num_branches"] for file in files) if covered else 0.0
 
