@@ -334,17 +334,28 @@ SELECT gen_random_uuid(), 'default', 'shop.tasks.f' || n %% 20, 'q', '{"args": [
        now() - make_interval(secs => n), 'a.B' || n %% 3, 'f' || n %% 7
 FROM generate_series(1, %(number)s) AS n
 """
+#: This also makes the planner forget an earlier VACUUM, so that the table need not be filled again.
+_ANALYZE_WITHOUT_VACUUM = "ANALYZE dhara_task; UPDATE pg_class SET relallvisible = 0 WHERE oid = 'dhara_task'::regclass"
 
 
 @pytest.mark.parametrize("before", [None, "ANALYZE dhara_task"])
-@pytest.mark.parametrize("after", [None, "ANALYZE dhara_task", "VACUUM dhara_task"])
-def test_each_query_uses_the_dead_letter_index(commits, before, after):
+def test_each_query_uses_the_dead_letter_index(commits, before):
     """Whatever the planner knows of the table, even that nothing in it is dead."""
     with connection.cursor() as cursor:
         cursor.execute(_MANY, {"state": "COMPLETED", "number": 100_000})
         cursor.execute(before or "SELECT 1")
         cursor.execute(_MANY, {"state": "DEAD", "number": 5000})
-        cursor.execute(after or "SELECT 1")
+        for after in "SELECT 1", "VACUUM dhara_task", _ANALYZE_WITHOUT_VACUUM:
+            cursor.execute(after)
+            plans = plans_of_all_queries()
+            assert len(plans) == 9
+            for plan in plans:
+                assert "Seq Scan on dhara_task" not in plan, f"{after}\n{plan}"
+                assert "Bitmap Heap Scan on dhara_task" not in plan, f"{after}\n{plan}"
+                assert "dhara_task_finished" not in plan, f"{after}\n{plan}"
+
+
+def plans_of_all_queries():
     plans = []
 
     def explain(execute, sql, params, many, context):
@@ -362,11 +373,7 @@ def test_each_query_uses_the_dead_letter_index(commits, before, after):
         grouping.get_task_page(members, None, None)
         grouping.get_task_page(members, group.place, (group.last, UUID(int=2**127)))
         grouping.load_sample("default", members)
-    assert len(plans) == 9
-    for plan in plans:
-        assert "Seq Scan on dhara_task" not in plan, plan
-        assert "Bitmap Heap Scan on dhara_task" not in plan, plan
-        assert "dhara_task_finished" not in plan, plan
+    return plans
 
 
 def test_a_page_of_groups_takes_few_queries(client):

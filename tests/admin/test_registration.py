@@ -7,7 +7,7 @@ from django.urls import include, path
 import django_dhara.admin
 from django_dhara.admin.registration import PAGES, StandIn
 from django_dhara.models import Task
-from tests.support.new_site import run_after_start
+from tests.support.new_site import errors_after_start
 from tests.support.rows import a_task
 
 pytestmark = [pytest.mark.thorough, pytest.mark.versions]
@@ -80,9 +80,10 @@ def test_the_routes_of_a_stand_in_lead_to_the_real_views(admin_client, settings)
     assert Task.objects.get().state == "CANCELED"
 
 
-@pytest.mark.parametrize("use", USES)
-def test_a_stand_in_becomes_the_real_class_when_it_is_used(use):
-    run_after_start(PRELUDE + USES[use])
+def test_a_stand_in_becomes_the_real_class_when_it_is_used():
+    errors = errors_after_start(PRELUDE + code for code in USES.values())
+    failed = [f"{use}: {error}" for use, error in zip(USES, errors, strict=True) if error]
+    assert not failed, "\n".join(failed)
 
 
 @pytest.mark.parametrize("model", PAGES)

@@ -44,8 +44,8 @@ def requests_of(name, text, ids):
 @pytest.mark.parametrize("name", ROUTES)
 def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
     for text in TEXTS:
+        before = rows() if "\0" in text else None
         for path, sent in requests_of(name, text, scene):
-            before = rows() if "\0" in text else None
             response = api(CALLS[name][0], path, sent)
             assert response.status_code < 500, (path, sent)
             if before:

@@ -131,6 +131,7 @@ def variable_of(action):
 
 
 CASES = list(cases())
+VARIABLES = {variable_of(each) for name in COMMANDS for _, parser in parsers(name) for each in parser._actions} - {None}
 
 
 def snapshot():
@@ -184,11 +185,8 @@ def scene(commits, monkeypatch, settings, tmp_path):
     monkeypatch.setattr(dhara_worker, "_end_process", sys.exit)
     # With any number after --supervisor, the worker would find its supervisor gone and stop the process of the tests.
     monkeypatch.setattr(dhara_worker, "stop_with", lambda supervisor: None)
-    for name in COMMANDS:
-        for variable in filter(
-            None, (variable_of(action) for _, parser in parsers(name) for action in parser._actions)
-        ):
-            monkeypatch.delenv(variable, raising=False)
+    for variable in VARIABLES:
+        monkeypatch.delenv(variable, raising=False)
     return tmp_path
 
 

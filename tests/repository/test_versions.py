@@ -20,14 +20,14 @@ READERS = {
 }
 
 
-@pytest.fixture(scope="module")
-def nodes():
-    """The imports, attributes, constants, calls and functions of the package, each with the path of its file."""
+def nodes_of_files_with(*words):
+    """The nodes of the package's files that contain one of the words, each with the path of its file."""
+    sources = {path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py")}
     return [
-        (path.relative_to(PACKAGE).as_posix(), node)
-        for path in PACKAGE.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.ImportFrom | ast.Attribute | ast.Constant | ast.Call | ast.FunctionDef)
+        (path, node)
+        for path, source in sources.items()
+        if any(word in source for word in words)
+        for node in ast.walk(ast.parse(source))
     ]
 
 
@@ -42,15 +42,17 @@ def names_in(node):
     return set()
 
 
-def test_only_compat_reads_signatures_and_annotations(nodes):
+def test_only_compat_reads_signatures_and_annotations():
+    nodes = nodes_of_files_with(*(name.rpartition(".")[2] for name in READERS))
     found = {(path, name) for path, node in nodes if path != "compat.py" for name in names_in(node) & READERS}
     # `evaluate()` puts an annotation that has already been read into a class of its own.
     allowed = {("encoding/annotations.py", "typing.get_type_hints"), ("encoding/annotations.py", "__annotations__")}
     assert found == allowed, "use signature() or get_annotations() from django_dhara.compat"
 
 
-def test_every_robust_commit_callback_has_a_name(nodes):
+def test_every_robust_commit_callback_has_a_name():
     """If a callback fails, Django 5.2 logs its `__qualname__`. For a `partial`, that raises AttributeError."""
+    nodes = nodes_of_files_with("on_commit")
     functions = {(path, node.name) for path, node in nodes if isinstance(node, ast.FunctionDef)}
     callbacks = [
         (path, node.args[0])

@@ -124,9 +124,11 @@ def test_a_setting_gives_the_errback_of_a_chord_to_its_header_too(app, echo, fai
     assert heard == ["failed"] * 3
 
 
-def test_the_errback_of_a_body_waits_for_the_whole_header(echo, fail, report, heard, either_backend):
+@pytest.mark.parametrize(("either_backend", "countdown"), [("rows", 60), ("memory", 3600)], indirect=["either_backend"])
+def test_the_errback_of_a_body_waits_for_the_whole_header(echo, fail, report, heard, either_backend, countdown):
+    """The errback snoozes again and again until the countdown is over, which is cheap only in memory."""
     result = chord(
-        [fail.s(), echo.s() | echo.s().set(countdown=3600), fail.s() | echo.s()], echo.s().on_error(report.s())
+        [fail.s(), echo.s() | echo.s().set(countdown=countdown), fail.s() | echo.s()], echo.s().on_error(report.s())
     )()
     run_all(at=timedelta(seconds=2))
     assert (result.state, heard) == ("PENDING", [])
