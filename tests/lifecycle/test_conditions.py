@@ -428,11 +428,13 @@ def test_a_check_fails_without_any_one_condition(sessions, group):
             return True
         return False
 
-    is_noticed = [
-        (place, any(fails(check, statement, changed) for check in senders[statement]))
-        for statement in senders
-        for place, changed in removals(statement)
-    ]
+    def any_fails(old, new):
+        """Try first the checks that have failed before, because one check often notices many removals."""
+        check = next((check for check in senders[old] if fails(check, old, new)), None)
+        senders[old].sort(key=lambda each: each is not check)
+        return check is not None
+
+    is_noticed = [(place, any_fails(old, new)) for old in senders for place, new in removals(old)]
     print(f"{len(is_noticed)} conditions in {len(senders)} statements")
     assert all(any(removals(statement)) for statement in senders)
     unnoticed = [place for place, noticed in is_noticed if not noticed]

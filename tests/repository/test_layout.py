@@ -46,7 +46,8 @@ def test_no_test_module_imports_another():
     found = [
         (str(path.relative_to(ROOT)), node.module)
         for path in TESTS.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if re.search(r"(?<!def )\b(test_\w|conftest\b)", source := path.read_text(encoding="utf-8"))  # to parse fewer
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tests")
         for name in node.names
         if re.search(r"^tests(\.\w+)*?\.(test_\w+|conftest)\b", f"{node.module}.{name.name}")
