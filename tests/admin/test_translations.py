@@ -27,6 +27,8 @@ PLURALS = {"ngettext", "ngettext_lazy"}
 
 def in_python(source):
     """The marked strings: (singular, plural or None)."""
+    if not any(re.search(rf"\b{name}\(", source) for name in MARKS | PLURALS if f"{name}(" in source):
+        return  # parsing every file would take seconds
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             texts = [arg.value for arg in node.args if isinstance(arg, ast.Constant) and isinstance(arg.value, str)]

@@ -7,6 +7,7 @@ The programs are generated from consecutive seeds. This runs up to 20,000 of eac
 
 import logging
 from collections import Counter
+from traceback import StackSummary
 from types import SimpleNamespace
 
 import pytest
@@ -31,6 +32,20 @@ def _no_logging():
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def _each_frame_is_formatted_once(monkeypatch):
+    """Python parses a frame's source to underline it, and most frames of these tracebacks are always the same."""
+    texts, original = {}, StackSummary.format_frame_summary
+
+    def format_frame(stack, frame, **options):
+        key = frame.filename, frame.name, frame.lineno, frame.end_lineno, frame.colno, frame.end_colno, frame.line
+        if key not in texts:
+            texts[key] = original(stack, frame, **options)
+        return texts[key]
+
+    monkeypatch.setattr(StackSummary, "format_frame_summary", format_frame)
 
 
 def run_and_verify(seed, backend, *, replay, form="inferred"):
