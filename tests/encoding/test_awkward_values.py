@@ -104,9 +104,8 @@ def test_only_listed_modules_fork_or_use_pickle():  # C04, C16, E16, J03
     pipe |= {"interpreters.py", "preloader.py", "preloader_main.py"}
     for path in Path(django_dhara.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
-        if not any(word in source for word in (*banned, "fork", "posix_spawn", "ProcessPoolExecutor")):
-            continue  # parsing every file would take seconds
-        for node in ast.walk(ast.parse(source)):
+        is_worth_parsing = any(word in source for word in (*banned, "fork", "posix_spawn", "ProcessPoolExecutor"))
+        for node in ast.walk(ast.parse(source)) if is_worth_parsing else ():
             imported = {alias.name for alias in node.names} if isinstance(node, ast.Import) else set()
             imported |= {node.module or ""} if isinstance(node, ast.ImportFrom) else set()
             if path.name == "django_q2.py":  # this importer reads pickles after verifying their signature

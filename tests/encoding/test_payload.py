@@ -188,7 +188,7 @@ def test_the_callers_containers_are_copied():
 
 @pytest.mark.thorough
 @given(st.lists(values), st.dictionaries(texts, values, max_size=3))
-def test_the_text_reads_back_as_the_normalised_value(args, kwargs):
+def test_the_text_reads_back_with_the_same_value_and_hash_and_its_size_limit_is_exact(args, kwargs):
     try:
         result = encode(args, kwargs, max_bytes=MB)
     except PayloadError as problem:
@@ -198,15 +198,8 @@ def test_the_text_reads_back_as_the_normalised_value(args, kwargs):
     assert decode(result.text) == (result.args, result.kwargs)
     again = encode(result.args, result.kwargs, max_bytes=MB, strict=True)
     assert again == result
-
-
-@pytest.mark.thorough
-@given(st.lists(values), st.dictionaries(texts, values, max_size=3))
-def test_the_size_limit_is_exact(args, kwargs):
-    try:
-        size = len(encode(args, kwargs, max_bytes=MB).text.encode())
-    except PayloadError:
-        return
+    assert canonical_hash(Encoded(*decode(result.text), "")) == canonical_hash(result)
+    size = len(result.text.encode())
     encode(args, kwargs, max_bytes=size)
     with pytest.raises(PayloadTooLarge):
         encode(args, kwargs, max_bytes=size - 1)
@@ -444,17 +437,6 @@ def test_positional_and_keyword_arguments_hash_differently():
 
 def test_a_hash_is_the_same_in_every_process_and_release():
     assert canonical_hash(encoded(1, b="é")).hex() == "9d52494cfb2069b22ef172e1321d9521"
-
-
-@pytest.mark.thorough
-@given(st.dictionaries(texts, values, max_size=3))
-def test_a_row_that_was_read_back_hashes_like_the_call(kwargs):
-    try:
-        result = encode((), kwargs, max_bytes=MB)
-    except PayloadError:
-        return
-    args, kwargs = decode(result.text)
-    assert canonical_hash(Encoded(args, kwargs, "")) == canonical_hash(result)
 
 
 # --- Rows written by other programs
