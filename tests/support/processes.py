@@ -145,7 +145,10 @@ class Database:
 
     def __init__(self, **parameters):
         self.parameters = parameters
-        self.connection = psycopg.connect(**parameters, autocommit=True)
+        self.connect()
+
+    def connect(self):
+        self.connection = psycopg.connect(**self.parameters, autocommit=True)
 
     def rows(self, statement, *values):
         cursor = self.connection.execute(statement, values or None)

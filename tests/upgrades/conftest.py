@@ -27,6 +27,14 @@ class Databases:
         self._made.append(Database(**self._where | {"dbname": name}))
         return self._made[-1]
 
+    def replace(self, database, template):
+        """Replace a database with a copy of another, and connect to it again."""
+        name = database.parameters["dbname"]
+        database.close()
+        self._server.rows(f"DROP DATABASE {name}")
+        self._server.rows(f"CREATE DATABASE {name} TEMPLATE {template}")
+        database.connect()
+
     def close(self):
         for database in self._made:
             database.close()
@@ -95,13 +103,32 @@ def crews(both):
         crew.end()
 
 
+@pytest.fixture(scope="session")
+def template_of(_server, tmp_path_factory):
+    """Return a function that returns the name of a database which the code in a folder has migrated."""
+    templates = Databases()
+
+    @cache
+    def template_of(folder):
+        database = templates.make()
+        Version("template", folder, database, tmp_path_factory.mktemp("template")).migrate()
+        database.close()  # a database cannot be copied while it has sessions
+        return database.parameters["dbname"]
+
+    yield template_of
+    templates.close()
+
+
 @pytest.fixture
-def make_tables(both):
-    """Return a function that creates the tables of the named version, and checks their newest migration."""
+def make_tables(both, databases, template_of):
+    """Return a function that creates the tables of the named version, and checks their newest migration.
+
+    Call it before anything else uses the database, which it replaces with a copy. Migrating takes much longer.
+    """
 
     def make(name):
         version = both[NAMES.index(name)]
-        version.migrate()
+        databases.replace(version.database, template_of(version.folder))
         newest = version.database.value("SELECT max(name) FROM django_migrations WHERE app = 'dhara'")
         assert newest == versions.newest_migration(version.folder)
 
