@@ -1,6 +1,7 @@
 """Checkouts of releases, and interrupted migrations."""
 
-from contextlib import contextmanager
+import os
+from contextlib import contextmanager, suppress
 
 import pytest
 from django.db import connections
@@ -10,11 +11,17 @@ from tests.upgrades import versions
 
 
 def checked_out(commit, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("release")
-    try:
-        versions.files_of(commit, folder)
-    except (versions.NoHistory, FileNotFoundError) as error:
-        pytest.skip(f"needs the history of the repository: {error}")
+    """Return the folder of a release. The processes of a test run share it, so that it is compiled only once."""
+    base = tmp_path_factory.getbasetemp()
+    folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{commit}"
+    if not folder.exists():
+        unfinished = tmp_path_factory.mktemp("unfinished")
+        try:
+            versions.files_of(commit, unfinished)
+        except (versions.NoHistory, FileNotFoundError) as error:
+            pytest.skip(f"needs the history of the repository: {error}")
+        with suppress(OSError):  # another process was faster
+            unfinished.rename(folder)
     return folder
 
 

@@ -33,9 +33,10 @@ for task in Task.objects.pending().filter(function__contains="upgraded"):
 
 
 @pytest.fixture
-def shell(crews, folders, make_tables):
+def shell(crews, folders, make_tables, tmp_path):
     """Return a function that runs code in one of the versions, and returns its output."""
-    shutil.copy(upgraded.__file__, folders["previous"] / "tests/app")
+    # Another test may be importing this file, so it is replaced in one step.
+    Path(shutil.copy(upgraded.__file__, tmp_path)).replace(folders["previous"] / "tests/app/upgraded.py")
     make_tables("previous")
 
     def run(version, code):
