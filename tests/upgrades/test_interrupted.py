@@ -66,12 +66,17 @@ def test_out_of_range_times_are_corrected_and_then_rejected(connection, database
     database.rows(
         "INSERT INTO dhara_queue (backend, name, paused_at) VALUES ('default', 'q', '-infinity'), ('d', 'r', NULL)"
     )
+    migrate_with_cuts(connection, [("dhara", "0011_limits_and_links")])
+    expiring = database.add("add", 1, expires_at="infinity")
     migrate_with_cuts(connection)
+    assert database.value("SELECT expires_at = '9999-01-01Z' FROM dhara_task WHERE id = %s", expiring)
     assert database.value("SELECT lease_until = '9999-01-01Z' FROM dhara_task WHERE id = %s", task)
     assert database.rows("SELECT paused_at = '0002-01-01Z' FROM dhara_queue ORDER BY name") == [(True,), (None,)]
     assert database.value("SELECT count(*) FROM pg_constraint WHERE contype = 'c' AND NOT convalidated") == 0
     with pytest.raises(psycopg.errors.CheckViolation, match="dhara_queue_times"):
         database.rows("UPDATE dhara_queue SET paused_at = 'infinity'")
+    with pytest.raises(psycopg.errors.CheckViolation, match="dhara_task_times"):
+        database.rows("UPDATE dhara_task SET expires_at = 'infinity' WHERE id = %s", expiring)
     migrate(connection, [("dhara", "0006_row_checks")])
     migrate_with_cuts(connection, [("dhara", "0005_reapers")])
     database.rows("UPDATE dhara_queue SET paused_at = 'infinity'")
@@ -100,13 +105,3 @@ def test_a_database_that_the_router_excludes_gets_no_tables(kind, request, monke
     migrate(elsewhere)
     assert tables(elsewhere) == set()
     migrate(elsewhere, ZERO)
-
-
-def test_an_out_of_range_expiry_is_corrected_and_then_rejected(connection, database):
-    migrate(connection, [("dhara", "0011_limits_and_links")])
-    database.add("add", 1)
-    database.rows("UPDATE dhara_task SET expires_at = 'infinity'")
-    migrate_with_cuts(connection)
-    assert database.value("SELECT expires_at = '9999-01-01Z' FROM dhara_task")
-    with pytest.raises(psycopg.errors.CheckViolation, match="dhara_task_times"):
-        database.rows("UPDATE dhara_task SET expires_at = 'infinity'")
