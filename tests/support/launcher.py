@@ -165,7 +165,7 @@ def _become(environ, folder, output):
     os.close(output)
     os.environ.clear()
     os.environ.update(environ)
-    sys.dont_write_bytecode = "PYTHONDONTWRITEBYTECODE" in environ
+    sys.dont_write_bytecode = bool(environ.get("PYTHONDONTWRITEBYTECODE"))
     if environ["PYTHONPATH"] != str(PROJECT):
         os.chdir(folder)
         sys.path[:] = [*environ["PYTHONPATH"].split(os.pathsep), *(path for path in sys.path if path != str(PROJECT))]

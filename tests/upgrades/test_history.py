@@ -215,14 +215,10 @@ def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, da
 @pytest.mark.parametrize(
     ("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.THIRD, 22), (versions.FOURTH, 24)]
 )
-def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path, commit, count):
+def test_our_rewritten_migrations_keep_their_released_digests(garden, database, checkout, commit, count):
     """Whichever version has applied them, the other one finds nothing changed."""
-    released = tmp_path / "released"
-    try:
-        versions.files_of(commit, released)
-    except versions.NoHistory as error:
-        pytest.skip(f"needs the history of the repository: {error}")
-    old = {"PYTHONPATH": f"{garden.folder}{os.pathsep}{released}"}
+    # This garden has no migrations that could change, so the release can keep its bytecode.
+    old = {"PYTHONPATH": f"{garden.folder}{os.pathsep}{checkout(commit)}", "PYTHONDONTWRITEBYTECODE": ""}
     digests = "SELECT name, digest FROM dhara_migration WHERE app = 'dhara' AND name > '0001' ORDER BY name"
     garden.run(**old)
     before = database.rows(digests)
