@@ -17,6 +17,7 @@ import subprocess
 import sys
 import weakref
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from example_project.localdb.place import PROJECT
@@ -196,6 +197,15 @@ def _set_up():
     call_command("check", stderr=io.StringIO())  # imports the URLconf
 
 
+def _find_postgresql():
+    """Look for the programs of the embedded server once. Each command would run two of them before it connects."""
+    from example_project.localdb import binaries, errors, place
+
+    binaries.find, where = cache(binaries.find), place.Place.of()
+    with suppress(errors.LocalDatabaseError):
+        binaries.find(where.account(), where.made_by())
+
+
 def _read_settings():
     """Reload the settings DATABASES and DHARA, which depend on this process's environment."""
     from django.conf import settings
@@ -212,7 +222,11 @@ def _read_settings():
 
 if __name__ == "__main__":
     is_usual = sys.argv[2] == "set up"
-    _set_up() if is_usual else _import()
+    if is_usual:
+        _set_up()
+        _find_postgresql()
+    else:
+        _import()
     from django.core.management import execute_from_command_line
 
     gc.freeze()  # a collection in a fork would copy all these pages
