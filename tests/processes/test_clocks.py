@@ -59,16 +59,15 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
 
 
 @pytest.fixture
-def moved_clock(tmp_path, monkeypatch):
+def moved_clock(tmp_path):
     """Yield a crew, a database, and a function that moves the clock of the database's server."""
     clock = Path(tempfile.mkstemp(prefix="dhara-clock-")[1])
     clock.write_text("+0\n")
     clock.chmod(0o644)  # the server runs as another OS user
-    for name, value in FAKED.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(clock))
-    monkeypatch.setenv("FAKETIME_NO_CACHE", "1")
-    with an_own_server(before_migrate=monkeypatch.undo) as server:
+    with an_own_server() as server:
+        server.stop()
+        server.cluster.environment |= FAKED | {"FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
+        server.start()
         crew = Crew(tmp_path, server.connect(), **server.env)
         yield crew, server.database, lambda to: clock.write_text(f"{to}\n")
         crew.end()

@@ -1,5 +1,6 @@
 """Fixtures for workers on the test database, a proxy in front of it, and a separate server that tests can stop."""
 
+import atexit
 import os
 import re
 import shutil
@@ -7,6 +8,7 @@ import signal
 import subprocess
 import tempfile
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from time import sleep
 
@@ -54,16 +56,20 @@ def proxy(database):
 
 
 class OwnServer:
-    """A PostgreSQL server that a test may stop."""
+    """A PostgreSQL server that a test may stop. Its data is unpacked from `archive`, if that is given."""
 
-    def __init__(self, folder, settings=None):
+    def __init__(self, folder, settings=None, archive=None):
         # Use a durable profile, not a test profile, so that commits survive a crash.
         self.folder = folder
         self._server = Server(Place(folder / "crash", "crash"))
         self.cluster = self._server.cluster
         self.cluster.settings |= settings or {}
-        self.start()
         place = self._server.place
+        if archive:
+            place.prepare()
+            archive.seek(0)
+            subprocess.run(["tar", "-xpf", "-"], cwd=place.base, stdin=archive, check=True)
+        self.start()
         self.parameters = {"dbname": "dhara", "host": str(place.sockets), "port": place.port, "user": place.user}
         self.env = {"DATABASE_URL": processes.url_of(self.parameters)}
         self.database = None
@@ -133,16 +139,33 @@ def pair():
 
 
 @contextmanager
-def an_own_server(before_migrate=lambda: None):
+def an_own_server():
     """A server with all tables, and nothing else in it."""
+    with _temporary_server(_migrated_cluster()) as server:
+        yield server
+
+
+@cache
+def _migrated_cluster():
+    """An archive of a cluster with all tables. Unpacking it is much faster than running initdb and the migrations."""
+    archive = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - it is needed until the tests end
+    atexit.register(archive.close)
+    with _temporary_server() as server:
+        words = [processes.sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
+        migrate = processes.Process(words, server.folder / "migrate.log", **server.env)
+        assert migrate.ends(90) == 0, migrate.log
+        server.close()
+        place = server.cluster.place
+        subprocess.run(["tar", "-cf", "-", place.data.name], cwd=place.base, stdout=archive, check=True)
+    return archive
+
+
+@contextmanager
+def _temporary_server(archive=None):
     folder = Path(tempfile.mkdtemp(prefix="dhara-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
     folder.chmod(0o711 if os.geteuid() == 0 else 0o700)
-    server = OwnServer(folder)
+    server = OwnServer(folder, archive=archive)
     try:
-        before_migrate()
-        words = [processes.sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
-        migrate = processes.Process(words, folder / "migrate.log", **server.env)
-        assert migrate.ends(90) == 0, migrate.log
         yield server
     finally:
         server.close()
@@ -151,7 +174,7 @@ def an_own_server(before_migrate=lambda: None):
 
 @pytest.fixture(scope="session")
 def own_cluster():
-    """A server to stop, made once, since initdb and migrations take seconds."""
+    """A server to stop, which the tests of a process share."""
     with an_own_server() as server:
         yield server
 
