@@ -47,15 +47,19 @@ def servers(three_servers):
 def crew(servers, tmp_path):
     urls = " ".join(servers[shard].env["DATABASE_URL"] for shard in ("eu", "us"))
     home = servers["home"]
-    # With DHARA_TEST_DEBUG, each command gets a real command line, which the supervisor repeats for its workers.
-    env = {"DJANGO_SETTINGS_MODULE": "tests.app.with_shards", "SHARD_URLS": urls, "DHARA_TEST_DEBUG": "0", **home.env}
+    env = {"DJANGO_SETTINGS_MODULE": "tests.app.with_shards", "SHARD_URLS": urls, **home.env}
     crew = Crew(tmp_path, home.database, **env)
     yield crew
     crew.end()
 
 
+def run_workers(crew, *flags, **env):
+    # With DHARA_TEST_DEBUG, the command gets a real command line, which the supervisor repeats for its workers.
+    return crew.run("dhara_worker", *flags, DHARA_TEST_DEBUG="0", **env)
+
+
 def start(crew, servers, *flags, shards=SHARDS, **env):
-    command = crew.run("dhara_worker", *flags, **env)
+    command = run_workers(crew, *flags, **env)
     until(lambda: all(worker_pid(servers[shard]) for shard in shards) or "has exited" in command.log, 60)
     assert "has exited" not in command.log
     return command
@@ -144,7 +148,7 @@ def test_a_copy_is_not_ready_until_all_its_shards_are_adopted(crew, servers, tmp
     for server in servers.values():
         server.database.rows("INSERT INTO dhara_environment VALUES ('production')")
         server.database.add("count", "mail")
-    command = crew.run("dhara_worker", "--no-schedule", f"--heartbeat-file={beat}", **env)
+    command = run_workers(crew, "--no-schedule", f"--heartbeat-file={beat}", **env)
     until(lambda: beat.exists() and beat.read_text().count("'production'") == len(servers), 60)
     assert crew.run("dhara_adopt", "--tasks=cancel", "--schedules=pause", **env).ends(60) == 0
     until(lambda: "unhealthy" not in beat.read_text(), 60)
@@ -192,17 +196,17 @@ def test_workers_are_replaced_when_they_stop_and_drain_when_the_command_is_kille
 
 def test_a_burst_ends_when_all_shards_are_empty_and_fails_if_one_worker_does(crew, servers):
     call(crew, "[work.enqueue(f'{shard}:a') for shard in DATABASES]")
-    assert crew.run("dhara_worker", "--burst").ends(90) == 0
+    assert run_workers(crew, "--burst").ends(90) == 0
     assert [server.database.effects("work") for server in servers.values()] == [1, 1, 1]
     call(crew, "sleep_long.enqueue('us:a')")
-    command = crew.run("dhara_worker", "--burst", "--backend", "eu,us")
+    command = run_workers(crew, "--burst", "--backend", "eu,us")
     until(lambda: servers["us"].database.effects("sleep_long"), 60)
     os.kill(worker_pid(servers["us"]), signal.SIGKILL)
     assert command.ends(60) == 1
 
 
 def test_a_mistake_is_reported_once_before_any_worker_starts(crew):
-    command = crew.run("dhara_worker", "--backend", "eu,asia")
+    command = run_workers(crew, "--backend", "eu,asia")
     assert command.ends(60) == 1
     assert command.log.count("\n") == 1
     assert "--backend asia: TASKS has no such alias" in command.log
