@@ -493,6 +493,7 @@ CASES = [
 ]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("origin_name", "option_name"), CASES)
 def test_an_option_takes_effect_or_the_user_is_told(db, settings, declare, origin_name, option_name):
     origin, option = ORIGINS[origin_name], OPTIONS[option_name]
