@@ -38,6 +38,13 @@ has() {
   return "${installed[$1]}"
 }
 
+# cannot_run TEXT
+# Record that this machine lacks something that a whole stage needs. That is a failure if you have asked for the stage by name.
+cannot_run() {
+  not_run+=("$1")
+  if ((stages_are_named)); then step "$1" false; fi
+}
+
 # is_one_of WORD WORD...
 is_one_of() { grep -qxF -e "$1" <(printf '%s\n' "${@:2}"); }
 

@@ -9,20 +9,21 @@ stage_quick() {
 stage_thorough() {
   has tools
   has deploy_tools
-  run_tier thorough
+  run_tier thorough quick,thorough
 }
 
 stage_slow() {
   has tools
   has deploy_tools
-  run_tier slow
+  run_tier slow slow
   browser_tests slow
 }
 
-# run_tier TIER
+# run_tier TIER TIERS
+# Run one tier in parallel, and then the tests of TIERS that are marked `alone`, which plain `pytest` leaves out.
 run_tier() {
   step "$1 tests" measured .venv/bin/pytest -q -rfEs -n 4 --durations=10 --tier "$1"
-  step "$1 tests, alone" .venv/bin/pytest -q -rfEs -n 0 --tier "$1" -m alone
+  step "$1 tests, alone" .venv/bin/pytest -q -rfEs -n 0 --tier "$2" -m alone
 }
 
 stage_browser() { browser_tests quick,thorough; }
@@ -31,7 +32,7 @@ stage_browser() { browser_tests quick,thorough; }
 # Playwright leaves an event loop running, under which other tests would not see Django's guards for async code.
 browser_tests() {
   if ! command -v chromium-headless-shell chromium >/dev/null; then
-    not_run+=("tests marked browser: no Chromium here")
+    cannot_run "tests marked browser: no Chromium here"
   elif has tools && has browser_tools; then
     step "browser: $1" .venv/bin/pytest -q -rfEs -n 2 --tier "$1" -m browser tests/browser
   fi
@@ -53,7 +54,7 @@ stage_coverage() {
     local -x COVERAGE_FILE=$PWD/build/coverage/data
     rm -rf build/coverage
   else
-    not_run+=("coverage: no Python 3.14 here, and older versions take too long to measure")
+    cannot_run "coverage: no Python 3.14 here, and older versions take too long to measure"
   fi
   stage_quick
   stage_thorough

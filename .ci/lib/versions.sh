@@ -10,12 +10,12 @@ on_version() {
     if [[ -x /usr/lib/postgresql/${1#pg}/bin/postgres ]] || command -v micromamba >/dev/null; then
       step "PostgreSQL ${1#pg}" on_postgresql "${1#pg}"
     else
-      not_run+=("PostgreSQL ${1#pg}: neither the distribution's nor micromamba is here")
+      cannot_run "PostgreSQL ${1#pg}: neither the distribution's nor micromamba is here"
     fi
   elif python_of "${1:3:2}" >/dev/null || install_python "3.${1:3:2}"; then
     has tools && step "tox $1" .venv/bin/tox run -q -e "$1" -- -q -n 3
   else
-    not_run+=("tox $1: no Python 3.${1:3:2} here")
+    cannot_run "tox $1: no Python 3.${1:3:2} here"
   fi
 }
 

@@ -175,7 +175,8 @@ def _get_setup_hint(alias: str, error: DatabaseError) -> str | None:
 
 
 def migration_files() -> list[str]:
-    """Return the names of all migrations in order. They are read from their folder, because they import the models."""
+    """Return the names of all migrations in order."""
+    # List the folder instead of importing the package, which is in a higher layer.
     folder = Path(__file__).parents[1] / "migrations"
     return sorted(module.name for module in iter_modules([str(folder)]) if module.name[0].isdigit())
 

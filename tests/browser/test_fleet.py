@@ -183,7 +183,6 @@ def test_every_page_of_the_fleet_fits_its_window(browse, fleet, picture, accessi
 
 @pytest.mark.slow
 def test_the_docs_have_their_pictures_of_the_fleet(browse, fleet, picture):
-    """`SCREENSHOTS=docs/images python -m pytest tests/browser -m browser -k docs_have` makes the manual's images."""
     addresses = {
         "queues": QUEUES,
         "queue": f"{QUEUES}default_3Aemail/change/",

@@ -117,7 +117,6 @@ def test_every_page_fits_its_window(browse, addresses, picture, accessible, size
 
 @pytest.mark.slow
 def test_the_docs_have_their_pictures(browse, addresses, picture):
-    """`SCREENSHOTS=docs/images python -m pytest tests/browser -m browser -k docs_have` makes the manual's images."""
     rest = "#header, #nav-sidebar, #toggle-nav-sidebar, .dhara-document ~ .dhara-document"
     with browse({"width": 920, "height": 400}) as page:
         for name, address in addresses.items():

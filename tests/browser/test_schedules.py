@@ -53,7 +53,6 @@ def test_every_page_of_schedules_and_events_fits_its_window(browse, office, pict
 
 @pytest.mark.slow
 def test_the_docs_have_their_pictures_of_schedules_and_events(browse, office, picture):
-    """`SCREENSHOTS=docs/images python -m pytest tests/browser -m browser -k docs_have` makes the manual's images."""
     Slot.objects.filter(slot__lt=ago(9 * 86_400)).delete()
     Event.objects.filter(published_at__lt=ago(86_400)).delete()
     addresses = {

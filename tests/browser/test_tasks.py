@@ -296,7 +296,6 @@ def test_a_long_queue_name_pushes_no_column_out_of_view(browse, shop, picture, s
 
 @pytest.mark.slow
 def test_the_docs_have_their_pictures_of_tasks(browse, shop, picture):
-    """`SCREENSHOTS=docs/images python -m pytest tests/browser -m browser -k docs_have` makes the manual's images."""
     with browse() as page:
         page.goto(LIST + "?q=after:2h+-queue:reports")
         picture(page, "tasks")

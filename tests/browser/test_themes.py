@@ -1,6 +1,6 @@
 """Every page of the admin, under Django's own templates and under each supported theme.
 
-`SCREENSHOTS=/tmp/pages pytest -m browser tests/browser/test_themes.py` saves a picture of each page in each look.
+`SCREENSHOTS=/tmp/pages pytest --tier all -m browser tests/browser/test_themes.py` saves each page in each look.
 """
 
 import re

@@ -35,7 +35,7 @@ from example_project.shop.models import Order, Product, Receipt
 from tests.support.polling import until
 from tests.support.rows import a_task
 
-# Marked `fast` because a change in Django would show up in the shop. The long tests are also marked `slow`.
+# Marked `versions` because a change in Django would show up in the shop.
 pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 ROOT = Path(__file__).resolve().parents[2]
