@@ -33,14 +33,16 @@ _CHECK_LOCK = "/* dhara:check_log_lock */ DO 'BEGIN LOCK TABLE dhara_log IN ROW 
 
 #: Each run has its own row, so a run that has lost its lease may still store its log. There is one exception: if a
 #: crash of the server has undone a claim, the next run gets the same lease number. The conditions on `worker_id` and
-#: `claimed_at` give the row to that later run. Rows that another transaction is deleting are skipped.
+#: `claimed_at` give the row to that later run. A task that is back in its queue has no `worker_id`. Rows that another
+#: transaction is deleting are skipped.
 _STORE = """/* dhara:store_logs */
 WITH given AS MATERIALIZED (
     SELECT DISTINCT ON (task_id, lease) * FROM unnest(
         %(task_id)s::uuid[], %(lease)s::bigint[], %(attempt)s::int[], %(claimed_at)s::timestamptz[],
         %(is_complete)s::boolean[], %(has_failed)s::boolean[], %(lines)s::text[], %(total)s::bigint[]
     ) AS given(task_id, lease, attempt, claimed_at, is_complete, has_failed, lines, total)
-    WHERE (SELECT (task.lease > given.lease OR (task.lease = given.lease AND task.worker_id = %(worker)s))
+    WHERE (SELECT (task.lease > given.lease
+                   OR (task.lease = given.lease AND coalesce(task.worker_id = %(worker)s, true)))
                   AND task.metadata #> '{dhara.options,erased}' IS NULL
            FROM dhara_task AS task WHERE task.id = given.task_id)
     ORDER BY task_id, lease, claimed_at DESC

@@ -23,6 +23,11 @@ def say(*messages, fails=True):
         raise ValueError("planned")
 
 
+@task(backoff=600)
+def say_and_retry_later(*messages):
+    say.call(*messages)
+
+
 @task(max_attempts=1, atomic=True)
 def say_and_roll_back():
     Effect.objects.create(task="rolled back")

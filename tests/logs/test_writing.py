@@ -29,8 +29,8 @@ from django_dhara.telemetry.task_log import Line
 from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
 from tests.support.logs import a_log, logged
-from tests.support.rows import WORKER, a_task, ago
-from tests.support.verbs import claim
+from tests.support.rows import OUTCOMES, WORKER, a_task, ago, fresh
+from tests.support.verbs import VERBS, claim
 
 pytestmark = pytest.mark.django_db
 
@@ -281,6 +281,15 @@ def test_a_run_that_has_lost_its_lease_stores_only_its_own_log():
     store.store(here, WORKER, [entry(task, "successor", lease=2)])
     store.store(here, uuid4(), [entry(task, "late")])
     assert logged(task) == {1: ["late"], 2: ["successor"]}
+
+
+@pytest.mark.parametrize("verb", [*OUTCOMES, "rescue"])
+def test_a_log_is_stored_after_its_run_has_ended_in_any_way(verb):
+    task = a_task(State.RUNNING, lease_until=ago(1))
+    VERBS[verb](here, task)
+    assert fresh(task).state != State.RUNNING
+    store.store(here, WORKER, [entry(task, "the end")])
+    assert logged(task) == {1: ["the end"]}
 
 
 def test_a_run_whose_claim_was_undone_does_not_write_the_log_of_the_run_with_the_same_lease():

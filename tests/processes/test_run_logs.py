@@ -35,6 +35,13 @@ def test_each_failed_run_keeps_its_own_lines(crew, database, flags):
     assert worker.log.count("calling the carrier") == 1  # from `logging.lastResort`
 
 
+def test_a_task_that_waits_for_its_retry_has_the_log_of_its_failure(crew, database):
+    result = tasks.say_and_retry_later.enqueue("first", "last")
+    assert crew.run("dhara_worker", "--burst").ends(30) == 0
+    assert (database.states(), logs_of(result)) == ({"PENDING"}, [["first", "last"]])
+    assert RunLog.objects.values_list("is_complete", "has_failed").get() == (True, True)
+
+
 def test_a_log_is_live_and_a_locked_log_table_holds_up_no_task(crew, database):
     """With this lease, a statement that waited for the lock would block the worker for eight seconds."""
     worker = crew.start(DHARA_LONG_RUN_SECONDS=0, DHARA_LEASE_SECONDS=600)
