@@ -141,7 +141,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
             comment.
         tz: the time zone, such as "Europe/Berlin". Default: the TIME_ZONE setting. A schedule with a fixed time of day
             runs exactly once on days when the clocks change.
-        options: see `Options`.
+        options: `start`, `end`, `missed`, `overlap`, `jitter`, `name`, `args` and `kwargs`.
 
     Raises:
         ScheduleError: a value is not valid.
@@ -173,7 +173,7 @@ def every(
     Args:
         interval: a number of seconds or a timedelta, as an alternative to `days`, `hours`, `minutes` and `seconds`. The
             minimum is one second.
-        options: see `Options`.
+        options: `start`, `end`, `missed`, `overlap`, `jitter`, `name`, `args` and `kwargs`.
 
     Raises:
         ScheduleError: a value is not valid.
