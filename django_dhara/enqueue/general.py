@@ -83,6 +83,10 @@ class Enqueued(Sequence[TaskResult]):
     def __repr__(self) -> str:
         return f"<Enqueued: {len(self)} tasks>"
 
+    def __reduce__(self) -> tuple[type[list[TaskResult]], tuple[list[TaskResult]]]:
+        """Pickle the results as a list, because the backend and the rows cannot be pickled."""
+        return list, (list(self),)
+
     @cached_property
     def upstreams(self) -> After:
         """These tasks as a value for `after`. It is cached, so that all dependent tasks share one `TaskSet`."""

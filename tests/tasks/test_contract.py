@@ -15,7 +15,7 @@ from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 
-from django_dhara import Discard, Retry, Snooze, cancel, lifecycle, revive, signals, task
+from django_dhara import Discard, Retry, Snooze, cancel, enqueue_many, lifecycle, revive, signals, task
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import (
     BaseTaskBackend,
@@ -892,6 +892,11 @@ def test_tasks_and_results_can_be_pickled(db):
     again = pickle.loads(pickle.dumps(result))
     assert again == result
     assert all(getattr(again, f.name) == getattr(result, f.name) for f in dataclasses.fields(TaskResult))
+
+
+def test_the_results_of_a_bulk_enqueue_are_pickled_as_a_list(db):
+    results = enqueue_many([add.bind(1, 2), add.bind(3, 4)])
+    assert pickle.loads(pickle.dumps(results)) == list(results)
 
 
 @pytest.mark.parametrize(
