@@ -185,7 +185,8 @@ class Context(TaskContext, StepMethods):
     def progress(self, value: Any) -> None:
         """Report the function's progress, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
 
-        If several values are reported within that time, only the last one is stored.
+        If several values are reported within that time, only the last one is stored. A later attempt shows that value
+        until it reports its own. Reviving the task clears it.
 
         Raises:
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
