@@ -13,7 +13,8 @@ from example_project.localdb.place import PROJECT
 from tests.support.polling import until
 from tests.support.processes import DEFAULTS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+# Starting the workers takes all cores for minutes, which would make the waits of other tests run out.
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 WORKERS, WAVE, TASKS_PER_SECOND = 100, 10, 40
 #: Other tests shorten these times. This one uses the defaults of a real project.

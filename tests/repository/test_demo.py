@@ -414,6 +414,12 @@ def demo_pids():
     return list(Worker.objects.filter(name__startswith=stage.NAME).values_list("pid", flat=True))
 
 
+def wait_for_workers(process):
+    until(lambda: len(demo_pids()) >= 3 or process.poll() is not None, 60, what="the demo's three workers")
+    assert process.poll() is None, process.stdout.read()
+    assert len(demo_pids()) == 3
+
+
 def lives(pid):
     line = subprocess.run(["ps", "-p", str(pid), "-o", "stat=,args="], capture_output=True, text=True).stdout
     return "dhara_worker" in line and not line.startswith("Z")
@@ -443,7 +449,7 @@ def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
 @pytest.mark.parametrize("word", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_demo_leaves_no_process(demo, word):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3, 60)
+    wait_for_workers(process)
     process.send_signal(word)
     code, said = finished(process)
     assert code == 130, said
@@ -454,7 +460,7 @@ def test_a_stopped_demo_leaves_no_process(demo, word):
 @pytest.mark.slow
 def test_a_killed_demo_leaves_no_process(demo):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3, 60)
+    wait_for_workers(process)
     process.kill()
     until(lambda: not any(map(lives, demo_pids())))
 
@@ -462,7 +468,7 @@ def test_a_killed_demo_leaves_no_process(demo):
 @pytest.mark.slow
 def test_a_demo_whose_worker_dies_says_so(demo):
     process = demo("--orders", "600")
-    until(lambda: len(demo_pids()) == 3, 60)
+    wait_for_workers(process)
     os.kill(demo_pids()[0], signal.SIGTERM)
     code, said = finished(process)
     assert code == 1
