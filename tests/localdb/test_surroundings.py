@@ -18,10 +18,10 @@ pytestmark = pytest.mark.thorough
     [
         pytest.param("long-" + "x" * 150, id="long"),
         pytest.param("with a space and ÉCOLE ☂", id="space and non-ASCII"),
-        pytest.param("comma,comma", id="comma", marks=pytest.mark.slow),
-        pytest.param('quote"quote', id="double quote", marks=pytest.mark.slow),
-        pytest.param("dollar$HOME", id="dollar", marks=pytest.mark.slow),
-        pytest.param("back\\slash", id="backslash", marks=pytest.mark.slow),
+        pytest.param("comma,comma", id="comma"),
+        pytest.param('quote"quote', id="double quote"),
+        pytest.param("dollar$HOME", id="dollar"),
+        pytest.param("back\\slash", id="backslash"),
     ],
 )
 def test_odd_folder_names_work(home, name):

@@ -13,9 +13,7 @@ from tests.support.polling import until
 pytestmark = pytest.mark.thorough
 
 
-@pytest.mark.parametrize(
-    "flags", [(), pytest.param(("--processes", "1"), marks=pytest.mark.slow)], ids=["threads", "child processes"]
-)
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 def test_a_password_reset_link_is_delivered_and_then_erased(crew, smtp, client, settings, flags):
     settings.ROOT_URLCONF = "django.contrib.auth.urls"
     User.objects.create_user("ann", "ann@example.com", "password")

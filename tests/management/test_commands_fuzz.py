@@ -112,17 +112,15 @@ def ways(words, action, places):
     label, needed = " ".join(words), [RIGHT.get(place.dest, "1") for place in places if place.required]
     if label in ("dhara_pause", "dhara_resume") and action.dest not in ("queues", "function", "limit"):
         needed = [f"--limit={API.name}"]
-    marks = {
-        "marks": [pytest.mark.slow] if words[0] == "dhara_migrate" else [pytest.mark.versions] * (label in SAMPLE),
-    }
+    marks = [pytest.mark.versions] if label in SAMPLE else []
     if action in places:
         at = places.index(action)
         before = [RIGHT.get(place.dest, "1") for place in places[:at]]
-        yield pytest.param([*words, *before], "{}", needed[at + 1 :], id=f"{label} {action.dest}", **marks)
+        yield pytest.param([*words, *before], "{}", needed[at + 1 :], id=f"{label} {action.dest}", marks=marks)
     for flag in action.option_strings:
-        yield pytest.param(words, flag + "={}", needed, id=f"{label} {flag}", **marks)
+        yield pytest.param(words, flag + "={}", needed, id=f"{label} {flag}", marks=marks)
     if variable := variable_of(action):
-        yield pytest.param(words, f"${variable}", needed, id=f"{label} {variable}", **marks)
+        yield pytest.param(words, f"${variable}", needed, id=f"{label} {variable}", marks=marks)
 
 
 def variable_of(action):

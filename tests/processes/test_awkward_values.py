@@ -298,7 +298,6 @@ def test_names_and_messages_cannot_forge_log_lines(crew, database):  # K11
     assert "\x1b" not in log
 
 
-@pytest.mark.slow
 def test_a_task_that_is_too_slow_to_read_does_not_block_other_tasks(crew, database):
     """Numbers such as 1e100000 are small in storage but long as text: 200 MB in total here."""
     giant = add(database, "receive", "giant", priority=5)

@@ -11,7 +11,6 @@ from tests.support.polling import for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
-SLOW = pytest.mark.slow
 #: For each way of running functions: the worker's flags, and a function that reacts to a cancel.
 WAYS = {"threads": ([], "obey"), "event loop": ([], "aobey"), "processes": (["--processes", "6"], "obey")}
 from_stops = "tests.app.stops.{}".format
@@ -22,7 +21,7 @@ def add(database, name, *args, **columns):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("notify", ["true", pytest.param("false", marks=SLOW)])
+@pytest.mark.parametrize("notify", ["true", "false"])
 def test_a_running_function_is_notified_of_a_cancel_promptly(crew, database, way, notify):  # G06
     flags, name = WAYS[way]
     crew.start(*flags, "--poll-interval", "8", DHARA_NOTIFY=notify, DHARA_LEASE_SECONDS=60)

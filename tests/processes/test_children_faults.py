@@ -21,16 +21,12 @@ from tests.support.polling import for_as_long_as, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
-SLOW = pytest.mark.slow
-
 
 def add(database, name, *args, **columns):
     return database.add(name, *args, function=f"tests.app.faults.{name}", **columns)
 
 
-@pytest.mark.parametrize(
-    ("attribute", "size"), [("canceled", 900_000), ("stopping", 10), pytest.param("canceled", 10, marks=SLOW)]
-)
+@pytest.mark.parametrize(("attribute", "size"), [("canceled", 900_000), ("stopping", 10), ("canceled", 10)])
 def test_a_function_that_constantly_reports_progress_is_still_notified(crew, database, attribute, size):
     worker = crew.start("--processes", "1")
     task = add(database, "chatter", "talks", attribute, size)
@@ -137,7 +133,7 @@ def where_after(database, name):
     return where(database, name)
 
 
-@pytest.mark.parametrize("how", ["garble_nicely", pytest.param("garble", marks=SLOW)])
+@pytest.mark.parametrize("how", ["garble_nicely", "garble"])
 def test_a_function_that_corrupts_the_pipe_does_not_affect_other_tasks(crew, database, how):
     worker = crew.start("--processes", "1")
     task = add(database, how, "garbles", max_attempts=1)

@@ -76,7 +76,6 @@ def moved_clock(tmp_path):
 
 
 @needs_faketime
-@pytest.mark.slow
 def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):  # H12
     crew, database, move_clock = moved_clock
     workers = [crew.start() for _ in range(2)]

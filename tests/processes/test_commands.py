@@ -17,24 +17,22 @@ from tests.support.polling import for_as_long_as, until
     ("flags", "env", "word"),
     [
         (["--concurrency", "0"], {}, "--concurrency"),
-        pytest.param(["--concurrency", "many"], {}, "--concurrency", marks=pytest.mark.slow),
-        pytest.param(["--poll-interval", "nan"], {}, "--poll-interval", marks=pytest.mark.slow),
-        pytest.param(["--drain-timeout", "-1"], {}, "--drain-timeout", marks=pytest.mark.slow),
+        (["--concurrency", "many"], {}, "--concurrency"),
+        (["--poll-interval", "nan"], {}, "--poll-interval"),
+        (["--drain-timeout", "-1"], {}, "--drain-timeout"),
         (["--max-tasks", "0"], {}, "--max-tasks"),
-        pytest.param(["--queues", "a,,b"], {}, "--queues", marks=pytest.mark.slow),
+        (["--queues", "a,,b"], {}, "--queues"),
         (["--queues", "a", "--exclude-queues", "b"], {}, "cannot be combined"),
-        pytest.param(
-            ["--backend", "nobody"], {}, "TASKS has no such alias. Available aliases: 'default'", marks=pytest.mark.slow
-        ),
-        pytest.param(["--name", "x" * 300], {}, "--name", marks=pytest.mark.slow),
+        (["--backend", "nobody"], {}, "TASKS has no such alias. Available aliases: 'default'"),
+        (["--name", "x" * 300], {}, "--name"),
         (["--name", "\udcff"], {}, "--name"),
-        pytest.param(["--queues", "\udcff"], {}, "--queues", marks=pytest.mark.slow),
+        (["--queues", "\udcff"], {}, "--queues"),
         (["--speed", "9"], {}, "--speed"),
-        pytest.param([], {"DHARA_CONCURRENCY": "many"}, "DHARA_CONCURRENCY", marks=pytest.mark.slow),
+        ([], {"DHARA_CONCURRENCY": "many"}, "DHARA_CONCURRENCY"),
         ([], {"DHARA_LEASE_SECONDS": "0"}, "DHARA_LEASE_SECONDS"),
         ([], {"DHARA_BURST": "perhaps"}, "DHARA_BURST"),
-        pytest.param([], {"DHARA_MAX_TASKS": "1.5"}, "DHARA_MAX_TASKS", marks=pytest.mark.slow),
-        pytest.param([], {"DHARA_NOTIFY": "loud"}, "DHARA_NOTIFY", marks=pytest.mark.slow),
+        ([], {"DHARA_MAX_TASKS": "1.5"}, "DHARA_MAX_TASKS"),
+        ([], {"DHARA_NOTIFY": "loud"}, "DHARA_NOTIFY"),
     ],
     ids=lambda value: " ".join(value)[:40].encode("ascii", "replace").decode() if isinstance(value, list) else None,
 )
@@ -127,7 +125,7 @@ def test_a_worker_waits_for_migrations_and_says_so(crew, database):
     assert worker.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_burst_worker_does_not_wait_for_an_unreachable_database(crew):
     """A burst worker runs unattended, so it fails with an exit code that its caller can check."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
@@ -135,7 +133,7 @@ def test_a_burst_worker_does_not_wait_for_an_unreachable_database(crew):
     burst.says("a --burst worker does not keep retrying")
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     module = tmp_path / "watched.py"
     module.write_text("from tests.settings import *\n")

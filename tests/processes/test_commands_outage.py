@@ -55,7 +55,6 @@ def away():
     return f"postgresql://nobody@127.0.0.1:{free_port()}/none"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("state", ["away", "bare"])
 @pytest.mark.parametrize("name", COMMANDS)
 def test_an_unreachable_or_unmigrated_database_gives_advice_without_a_traceback(crew, request, name, state):

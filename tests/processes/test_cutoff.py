@@ -34,7 +34,7 @@ ENDINGS = {
     ],
 }
 CASES = [
-    pytest.param(ending, place, route, marks=[pytest.mark.slow] if route == "pooler" and ending != "timeout" else [])
+    (ending, place, route)
     for ending in ENDINGS
     for place in PLACES
     for route in ("direct", "pooler")

@@ -395,7 +395,6 @@ def test_during_an_outage_no_task_starts_and_no_outcome_is_lost(server_crew, ser
     assert worker.stop() == 0
 
 
-@pytest.mark.slow
 def test_tasks_of_a_worker_that_died_in_an_outage_are_rescued_within_two_leases(server_crew, server, tmp_path):  # A19
     crew = server_crew
     victim = crew.start()

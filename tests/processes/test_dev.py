@@ -180,7 +180,7 @@ def test_broken_models_do_not_end_the_command(start, tmp_path):
     command.says("worker | ", " serves ", seconds=60)
 
 
-@pytest.mark.parametrize("number", [signal.SIGHUP, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM])
 def test_a_signal_drains_the_worker(start, database, tmp_path, number):
     task = database.add("nap", "once", 1.0)
     command = start(free_port())

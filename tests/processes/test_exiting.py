@@ -13,7 +13,6 @@ from tests.support.polling import for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
-SLOW = pytest.mark.slow
 CHILD = ("--processes", "1")
 IMPATIENT = {"STUCK_SECONDS": 0.5}
 
@@ -112,7 +111,7 @@ def test_a_program_that_a_completed_run_has_left_survives_a_clean_exit(crew, com
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("flags", [(), CHILD])
-@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=SLOW), pytest.param("forkserver", marks=SLOW)])
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_the_pools_of_functions_end_with_the_worker(crew, add, pids_in, method, flags, number):
     worker = crew.start(*flags)
     add("keep_pools", method)
@@ -145,7 +144,7 @@ def test_a_retiring_child_may_finish_its_receivers(crew, complete, go):
 # -------------------------------------------------------------------------------------------------------------- signals
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--backend", "default,second"), marks=SLOW)])
+@pytest.mark.parametrize("flags", [(), ("--backend", "default,second")])
 def test_a_repeated_signal_does_not_skip_the_drain(crew, database, go, settings_with, flags):
     worker = crew.run("dhara_worker", *flags, **settings_with("TASKS['second'] = TASKS['default']"))
     task = database.add("hold", "held", str(go))
@@ -238,9 +237,9 @@ def test_a_worker_exits_if_new_threads_do_not_help(crew, database, complete, go,
     ("place", "flags", "message"),
     [
         ("atexit", (), "still in tests.app.exiting.wait_for"),
-        pytest.param("worker_stopped", (), "still in tests.app.exiting.wait_for", marks=SLOW),
-        pytest.param("only handler", (), "have not been handled", marks=SLOW),
-        pytest.param("child_stopping", CHILD, "child_stopping have not returned after [0-3][. ]", marks=SLOW),
+        ("worker_stopped", (), "still in tests.app.exiting.wait_for"),
+        ("only handler", (), "have not been handled"),
+        ("child_stopping", CHILD, "child_stopping have not returned after [0-3][. ]"),
     ],
 )
 def test_the_exit_does_not_wait_beyond_its_deadline(crew, complete, go, place, flags, message):

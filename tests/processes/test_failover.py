@@ -77,7 +77,6 @@ def test_by_default_a_dead_workers_task_is_back_within_a_minute():  # A18
     assert options.lease_seconds + options.sweep_seconds + options.poll_seconds < 60
 
 
-@pytest.mark.slow
 def test_after_a_failover_workers_use_the_new_primary_and_lose_no_run(pair, tmp_path):  # B11
     primary, standby = pair
     env = between(primary.parameters, standby.parameters)
@@ -221,7 +220,6 @@ def test_an_unresponsive_listen_dsn_does_not_lose_leases(crew, database, silent)
     assert worker.stop() == 0
 
 
-@pytest.mark.slow
 def test_a_worker_skips_an_unresponsive_host_in_time(crew, database, proxy, silent):  # B10, B11
     name, user = database.parameters["dbname"], database.parameters["user"]
     # Two hosts, both of 127.0.0.1: the first port is silent, the second leads to the server.

@@ -29,7 +29,6 @@ PENDING = "SELECT count(*) FROM dhara_task WHERE queue = 'mail' AND state = 'PEN
 STARTED_SINCE = "SELECT count(*) FROM app_effect WHERE task = 'mail' AND at > %s"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_two_busy_workers_obey_a_pause_within_a_second_and_a_resume_at_once(crew, database, way):
     database.rows(_FILL, 100_000)

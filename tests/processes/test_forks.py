@@ -226,7 +226,7 @@ def test_a_worker_with_threads_has_no_preloaded_process_until_it_needs_a_child(c
     assert not lives(preloader)
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_children_outlive_the_preloaded_process_and_are_still_supervised(crew, database, fault):
     worker = crew.start("--processes", "2", **NEW)
     stuck = database.add("spin", "stuck", 600, timeout=3.0, max_attempts=1)

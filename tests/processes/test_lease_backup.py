@@ -15,7 +15,7 @@ pytestmark = pytest.mark.thorough
 LEASE = {"DHARA_LEASE_SECONDS": 4}
 
 
-@pytest.mark.parametrize("name", ["hold_interpreter", pytest.param("ahold_interpreter", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["hold_interpreter", "ahold_interpreter"])
 def test_a_run_survives_holding_the_gil_for_longer_than_a_lease(crew, database, name):
     holder = crew.start(**LEASE)
     neighbour = database.add("doze", "neighbour", 3.0)

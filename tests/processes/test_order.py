@@ -44,7 +44,6 @@ def test_tasks_enqueued_while_the_slot_is_busy_start_in_order(crew, database, tm
     assert started_order(database) == due_order(database)
 
 
-@pytest.mark.slow
 def test_tasks_that_a_worker_hands_back_keep_their_place(crew, database):
     add_in_any_order(database, 400)
     stopped = crew.start("--concurrency", "1")

@@ -12,8 +12,6 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.thorough
 
-SLOW = pytest.mark.slow
-
 
 def supervise(crew, database, task, *flags, most=12, **env):
     """Restart the worker each time it dies, until the task is DEAD. Return the number of worker deaths."""
@@ -26,9 +24,7 @@ def supervise(crew, database, task, *flags, most=12, **env):
     raise AssertionError("it was started again and again")
 
 
-@pytest.mark.parametrize(
-    "name", ["die", *(pytest.param(name, marks=SLOW) for name in ("adie", "crash", "exit_at_once"))]
-)
+@pytest.mark.parametrize("name", ["die", "adie", "crash", "exit_at_once"])
 def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name):  # D01, D07
     """After the first crash, the task runs in its own child process, where a crash counts as a failed attempt."""
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(6)]
@@ -72,7 +68,7 @@ def test_a_function_that_kills_its_parent_or_group_is_eventually_dead(crew, data
     assert max(database.task(task)["lost"] for task in neighbours) <= most
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "2"), marks=SLOW)], ids=["threads", "processes"])
+@pytest.mark.parametrize("flags", [(), ("--processes", "2")], ids=["threads", "processes"])
 def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(crew, database, flags):  # D01
     """Here the function gets a MemoryError. If the kernel kills it instead, the effect is the same as with `die`."""
     worker = crew.start(*flags)
@@ -91,6 +87,7 @@ def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(cre
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)  # it starts thirteen workers and about thirty children, one after another
 def test_other_tasks_survive_twelve_worker_crashes_in_a_row(crew, database):  # D01
     """Each killer is a new task, so it is not yet a suspect when it first runs."""
     neighbours = [database.add("nap", f"neighbour {n}", 3.0, max_attempts=2) for n in range(7)]
@@ -132,7 +129,9 @@ def test_an_overdue_function_with_one_attempt_is_started_once(crew, database):  
     [
         ("wait_for_socket", ()),
         ("anap", (60.0,)),
-        *(pytest.param(name, (4.0,), marks=SLOW) for name in ("spin", "wait_in_c", "astubborn")),
+        ("spin", (4.0,)),
+        ("wait_in_c", (4.0,)),
+        ("astubborn", (4.0,)),
     ],
 )
 def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, arguments):  # D05
@@ -207,7 +206,7 @@ def test_endless_recursion_is_a_failed_attempt(crew, database):  # D07
     assert worker.lives
 
 
-@pytest.mark.parametrize("failures", [1025, *(pytest.param(n, marks=SLOW) for n in (47, 10**6))])
+@pytest.mark.parametrize("failures", [1025, 47, 10**6])
 def test_a_task_that_has_failed_very_often_is_retried_within_the_cap(crew, database, failures):  # D09
     crew.start(DHARA_BACKOFF_BASE_SECONDS=5)
     task = database.add("fail_until", "fails", 99, failures=failures, max_attempts=2 * 10**6)
@@ -217,9 +216,7 @@ def test_a_task_that_has_failed_very_often_is_retried_within_the_cap(crew, datab
     assert database.value("SELECT run_at < now() + interval '301 seconds' FROM dhara_task")
 
 
-@pytest.mark.parametrize(
-    "answer", ["nan", *(pytest.param(w, marks=SLOW) for w in ("raises", "exits", "text", "-1", "1e12", "inf"))]
-)
+@pytest.mark.parametrize("answer", ["nan", "raises", "exits", "text", "-1", "1e12", "inf"])
 def test_a_backoff_that_returns_an_invalid_value_does_not_lose_the_task(crew, database, answer):  # D10
     worker = crew.start()
     task = database.add("fail_with_backoff", answer, max_attempts=2)
@@ -331,10 +328,10 @@ def test_the_event_loop_survives_functions_that_stop_it(crew, database):  # D06
     ("verb", "argument"),
     [
         ("CANCEL", "null"),
-        pytest.param("CANCEL", '{"task": "x", "lease": 1}', marks=SLOW),
-        pytest.param("CANCEL", "[]", marks=SLOW),
-        pytest.param("STACKS", "7", marks=SLOW),
-        pytest.param("DANCE", "null", marks=SLOW),
+        ("CANCEL", '{"task": "x", "lease": 1}'),
+        ("CANCEL", "[]"),
+        ("STACKS", "7"),
+        ("DANCE", "null"),
     ],
 )
 def test_an_invalid_command_is_answered_and_the_worker_keeps_running(crew, database, verb, argument):

@@ -60,7 +60,6 @@ def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
     assert database.value("SELECT count(*) FROM dhara_attempt WHERE ended = 'LOST'") == number / 2
 
 
-@pytest.mark.slow
 def test_workers_keep_running_and_keep_leases_when_connections_run_out(server_crew, server):  # I15
     crew, database = server_crew, server.database
     database.rows("CREATE ROLE many LOGIN")  # a superuser would get the reserved connections

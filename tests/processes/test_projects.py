@@ -113,7 +113,6 @@ def test_the_settings_of_a_child_process_see_the_command_line_of_its_worker(crew
     crew.start("--processes", "1", **project(settings)).says("child ['dhara_worker', '--processes', '1']")
 
 
-@pytest.mark.slow
 def test_a_child_that_cannot_load_the_apps_exits_even_under_auto_reload(crew, project):
     settings = "import sys\nINSTALLED_APPS += ['missing_in_children'] * ('-c' in sys.orig_argv)"
     worker = crew.start("--processes", "1", "--reload", **project(settings))

@@ -38,7 +38,7 @@ def run(database, name, *args):
     return database.task(task)["result"]
 
 
-@pytest.mark.parametrize("age", [60, *(pytest.param(age, marks=pytest.mark.slow) for age in (0, None))])
+@pytest.mark.parametrize("age", [60, 0, None])
 @pytest.mark.parametrize("tasks", [60, pytest.param(1000, marks=pytest.mark.slow)])
 def test_sessions_do_not_pile_up(crew, database, age, tasks):  # J01
     crew.start("--concurrency", "20", **with_database(CONN_MAX_AGE=age))
@@ -108,16 +108,11 @@ def test_language_time_zone_and_context_do_not_reach_the_next_run(crew, database
     [
         "composed",
         "SELECT 1; SET search_path TO elsewhere",
-        *(
-            pytest.param(how, marks=pytest.mark.slow)
-            for how in (
-                "SET search_path TO elsewhere",
-                "set session search_path = elsewhere",
-                "/* tenant: 7 */ SET search_path TO elsewhere",
-                "-- tenant 7\nSET search_path TO elsewhere",
-                "SELECT set_config('search_path', 'elsewhere', false)",
-            )
-        ),
+        "SET search_path TO elsewhere",
+        "set session search_path = elsewhere",
+        "/* tenant: 7 */ SET search_path TO elsewhere",
+        "-- tenant 7\nSET search_path TO elsewhere",
+        "SELECT set_config('search_path', 'elsewhere', false)",
     ],
 )
 def test_the_schema_of_one_tenant_does_not_reach_the_next_run(crew, database, how):  # J12

@@ -15,7 +15,6 @@ from tests.support.processes import DJANGOS_LOGGER
 
 pytestmark = pytest.mark.thorough
 
-SLOW = pytest.mark.slow
 #: A trigger that refuses the next settles with this SQLSTATE.
 REFUSE = """
 CREATE TABLE refusals (code text);
@@ -83,7 +82,7 @@ def test_a_restart_of_the_server_in_the_middle_of_a_run_changes_nothing(server_c
     assert worker.stop() == 0
 
 
-@pytest.mark.parametrize("code", ["40P01", *(pytest.param(code, marks=SLOW) for code in ("40001", "55P03", "57014"))])
+@pytest.mark.parametrize("code", ["40P01", "40001", "55P03", "57014"])
 def test_a_settle_is_retried_after_a_transient_error(crew, database, refuse, code):  # B02, B04
     tries = refuse(code, 3)
     worker = crew.start("--concurrency", "1")
@@ -126,7 +125,9 @@ def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, data
     "name",
     [
         "leave_autocommit_off",
-        *(pytest.param(f"leave_{what}", marks=SLOW) for what in ("transaction", "atomic", "broken_transaction")),
+        "leave_transaction",
+        "leave_atomic",
+        "leave_broken_transaction",
     ],
 )
 def test_a_transaction_left_open_by_a_function_is_rolled_back_and_logged(crew, database, name):  # B05
@@ -210,7 +211,6 @@ def test_a_worker_survives_the_end_of_all_sessions_again_and_again(crew, databas
     assert "has lost the database" in worker.log
 
 
-@pytest.mark.slow
 def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(crew, database, proxy, tmp_path):  # B10
     worker = crew.start("--drain-timeout", "1", **proxy.env)
     task = database.add("doze", "cut off", 60.0)
@@ -221,7 +221,6 @@ def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(
     assert database.states(task) == ["RUNNING"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["idle", "busy"])
 def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, moment):  # B10
     worker = crew.start(**proxy.env)
@@ -332,7 +331,7 @@ def test_a_claim_whose_response_is_lost_uses_no_attempts(crew, database, proxy):
 
 @pytest.mark.parametrize(
     "what",
-    ["snooze for ever", *(pytest.param(w, marks=SLOW) for w in ("retry for ever", "snooze text", "snooze backwards"))],
+    ["snooze for ever", "retry for ever", "snooze text", "snooze backwards"],
 )
 def test_an_out_of_range_or_invalid_delay_does_not_block_other_tasks(crew, database, what):
     worker = crew.start("--concurrency", "1")

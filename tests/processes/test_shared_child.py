@@ -111,7 +111,7 @@ def test_a_coroutine_is_stopped_without_its_neighbor(start, crew, database, add,
     assert worker.stop() == 0
 
 
-@pytest.mark.parametrize("how", ["loop", pytest.param("interpreter", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["loop", "interpreter"])
 def test_a_task_that_blocks_the_child_does_not_time_out_its_neighbor(start, database, add, how):
     neighbor, blocker = add("waits", "neighbor", timeout=4.0), add("blocks", how)
     worker = start()

@@ -136,9 +136,7 @@ def test_each_row_takes_effect_once(crew, database, tmp_path, fault):
     assert row(result).progress == {"done": 50, "of": 50}
 
 
-@pytest.mark.parametrize(
-    "flags", [(), pytest.param(("--processes", "1"), marks=pytest.mark.slow)], ids=["threads", "child processes"]
-)
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 def test_a_cancel_and_a_timeout_stop_the_function_of_an_async_step(crew, database, flags):
     crew.start(*flags)
     canceled = stepped.hangs_in_a_step.enqueue()

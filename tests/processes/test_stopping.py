@@ -46,8 +46,8 @@ def test_sigterm_in_the_middle_of_claims_strands_nothing(crew, database, trials)
 
 
 @pytest.mark.versions
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=SLOW)])
-@pytest.mark.parametrize("notify", ["true", pytest.param("false", marks=SLOW)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("notify", ["true", "false"])
 def test_an_idle_worker_stops_at_once(crew, database, number, notify):  # C02
     worker = crew.start("--poll-interval", "30", DHARA_NOTIFY=notify)
     worker.signal(number)
@@ -66,7 +66,7 @@ def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("signals", [2, pytest.param(1, marks=SLOW)])
+@pytest.mark.parametrize("signals", [2, pytest.param(1, marks=pytest.mark.thorough)])
 def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, signals, tmp_path):  # C03
     worker = crew.start("--drain-timeout", "1" if signals == 1 else "60")
     other = crew.start("--queues", "idle")
@@ -89,7 +89,7 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     assert other.lives
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "1"), marks=SLOW)])
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_hangup_drains_the_worker_and_does_not_count_as_a_signal(crew, database, tmp_path, flags):
     worker = crew.start(*flags)
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -140,7 +140,6 @@ def test_functions_get_the_drain_time_and_nothing_new_starts(crew, database):  #
     assert (database.effects("second"), database.task(second)["lease"]) == (0, 0)
 
 
-@pytest.mark.slow
 def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  # C03
     worker = crew.start("--concurrency", "2")
     for n in range(1000):
@@ -154,7 +153,7 @@ def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  #
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
 
 
-@pytest.mark.parametrize("times", [1, pytest.param(2, marks=SLOW)])
+@pytest.mark.parametrize("times", [1, 2])
 def test_a_drain_command_does_not_count_as_a_second_signal(crew, database, times):  # C03
     worker = crew.start()
     task = database.add("nap", "once", 2.0)
@@ -205,7 +204,6 @@ def test_a_worker_exits_on_sigterm_during_startup_as_pid_1(crew, tmp_path):
     assert outer.ends(10) == 143
 
 
-@pytest.mark.slow
 def test_an_interrupted_coroutine_is_handed_back_at_once(crew, database):  # C06
     worker = crew.start("--drain-timeout", "0.5")
     task = database.add("anap", "once", 60.0)
@@ -232,7 +230,6 @@ def test_deploys_cost_no_attempts(crew, database):  # C07
     assert database.history(task) == []
 
 
-@pytest.mark.slow
 def test_a_task_is_dead_after_max_interrupted_interruptions(crew, database):  # C08
     task = database.add("nap", "once", 60.0)
     for number in range(1, 4):
@@ -303,7 +300,6 @@ def test_a_function_whose_module_is_slow_does_not_start_after_it_was_handed_back
     assert database.effects("body") == 0
 
 
-@pytest.mark.slow
 def test_an_import_that_does_not_end_counts_as_overdue(crew, database):  # C13
     crew.start("--concurrency", "1")
     slow = database.add("late", "body", function="tests.app.slow.late", timeout=0.5, max_attempts=1)
@@ -318,9 +314,9 @@ def test_an_import_that_does_not_end_counts_as_overdue(crew, database):  # C13
     ("name", "arguments"),
     [
         ("asleep_in_database", (30.0,)),
-        pytest.param("leave_thread", ("stays", 30.0), marks=SLOW),
-        pytest.param("wait_in_c", ("stays", 30.0), marks=SLOW),
-        pytest.param("wait_for_socket", ("stays",), marks=SLOW),
+        ("leave_thread", ("stays", 30.0)),
+        ("wait_in_c", ("stays", 30.0)),
+        ("wait_for_socket", ("stays",)),
     ],
 )
 def test_work_left_running_by_a_function_does_not_delay_the_exit(crew, database, name, arguments):
@@ -376,7 +372,6 @@ def test_a_worker_with_all_slots_full_takes_the_next_task_at_once(crew, database
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 8, 5.5)  # 2.4 s of work; a poll would add 5 s
 
 
-@pytest.mark.slow
 def test_max_tasks_drains_the_worker_and_strands_nothing(crew, database):  # D13
     tasks = [database.add("nap", f"nap {n}", 0.5) for n in range(20)]
     for number in (10, 20):

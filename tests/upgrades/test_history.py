@@ -133,7 +133,6 @@ def test_unapplying_a_migration_deletes_its_digest(planted, database):
     assert set(kept(database)) == {"0001_initial", "0002_size", "0003_name"}
 
 
-@pytest.mark.slow
 def test_a_squash_is_understood_at_each_of_its_steps(planted, database):
     planted.run()
     before = kept(database)

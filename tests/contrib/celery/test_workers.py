@@ -69,7 +69,7 @@ def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop)
     assert re.findall(r"failure of (.*?)\.", worker.log) == ["late: WorkerLost", "linger: TaskTimeout"]
 
 
-@pytest.mark.parametrize("dies", ["child", pytest.param("worker", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("dies", ["child", "worker"])
 def test_a_redelivered_task_finds_the_state_that_it_has_reported(crew, shop, dies):
     result = shop.resume.delay()
     if dies == "worker":
@@ -108,9 +108,9 @@ def test_only_a_task_with_acks_late_runs_again_when_its_worker_dies(crew, shop):
     [
         ("note_early", "--concurrency"),
         ("note_late", "--concurrency"),
-        pytest.param("note_late", "--processes", marks=pytest.mark.slow),
-        pytest.param("note_limited", "--concurrency", marks=pytest.mark.slow),
-        pytest.param("note_unique", "--concurrency", marks=pytest.mark.slow),
+        ("note_late", "--processes"),
+        ("note_limited", "--concurrency"),
+        ("note_unique", "--concurrency"),
     ],
 )
 def test_a_prefetched_task_is_pending_and_can_be_revoked(crew, database, shop, tmp_path, name, flag):
