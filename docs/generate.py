@@ -431,7 +431,7 @@ PARTS = (
     ("reference/python.md", "signals", signals_list),
     ("reference/doctor.md", "troubles", troubles_list),
     ("reference/doctor.md", "limits", limits_table),
-    ("reference/events.md", "events", events_table),
+    ("reference/log-events.md", "events", events_table),
     ("guarantees.md", "arrows", arrows_table),
     ("benchmarks.md", "real", real_tasks_table),
     ("benchmarks.md", "comparison", comparison_table),

@@ -2,7 +2,7 @@
 
 A log record carries the event name as `dhara_event` and each field as `dhara_<field>`, so that these attributes do not
 collide with Python's or with those of a project's record factory. Messages are single lines without control characters,
-so that a queue name or an external error message cannot forge log lines. docs/reference/events.md is generated from
+so that a queue name or an external error message cannot forge log lines. docs/reference/log-events.md is generated from
 this module.
 """
 

@@ -1,6 +1,6 @@
 """Signal receivers that log task events to the logger `django_dhara`.
 
-Workers log their own events to `django_dhara.worker`. docs/reference/events.md lists all events.
+Workers log their own events to `django_dhara.worker`. docs/reference/log-events.md lists all events.
 
 Successful runs are not logged here: at thousands of tasks a second, logging would cost more than running them. Runs
 that fail in the same way are logged once, and then counted until the worker's next summary.
