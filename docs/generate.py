@@ -343,8 +343,57 @@ def troubles_list() -> str:
     return "\n\n".join(map(_trouble, doctor.troubles()))
 
 
+#: Example values for the placeholders of the remedies.
+EXAMPLE = {
+    "alias": "default",
+    "backend": "default",
+    "column": "tenant_id",
+    "database": "default",
+    "drain": 25,
+    "examination": "`vacuum.check_dead_rows`",
+    "function": "shop.tasks.send_receipt",
+    "host": "the host `app-1`",
+    "old": "`app-1:4242`",
+    "pid": 4242,
+    "queue": "emails",
+    "queues": "emails",
+    "quoted": "'old_standby'",
+    "role": "shop",
+    "subject": "--function shop.tasks.send_receipt",
+    "table": "dhara_task",
+    "task": "named in the finding",
+    "topic": "order.placed",
+}
+_RELOAD = "\nSELECT pg_reload_conf();"
+#: The values that depend on the problem.
+EXAMPLES = {
+    "dhara.D012": {"name": "fsync"},
+    "dhara.D013": {"undo": f"ALTER SYSTEM RESET synchronous_commit;{_RELOAD}"},
+    "dhara.D014": {"undo": f"ALTER SYSTEM RESET autovacuum;{_RELOAD}"},
+    "dhara.D015": {"undo": "ALTER DATABASE shop RESET default_transaction_isolation;"},
+    "dhara.D016": {"undo": "ALTER ROLE shop RESET statement_timeout;"},
+    "dhara.D017": {"undo": "ALTER ROLE shop RESET idle_session_timeout;"},
+    "dhara.D018": {"database": "shop"},
+    "dhara.D019": {"wanted": 150},
+    "dhara.D028": {"name": "shop"},
+    "dhara.D032": {"command": "ALTER TABLE dhara_task ADD COLUMN …;"},
+    "dhara.D037": {"command": "CREATE INDEX CONCURRENTLY dhara_task_children ON dhara_task …;"},
+    "dhara.D038": {"command": "REINDEX INDEX CONCURRENTLY dhara_task_children;"},
+    "dhara.D040": {"name": "shop_task_function"},
+    "dhara.D041": {"command": "ALTER TABLE dhara_task ADD CONSTRAINT dhara_task_priority CHECK (…);"},
+    "dhara.D042": {"name": "dhara_task_priority"},
+    "dhara.D043": {"wanted": "fillfactor = 60"},
+    "dhara.D048": {"table": "shop_export", "name": "shop_export_task_id_fk"},
+    "dhara.D049": {"name": "audit"},
+    "dhara.D053": {"command": "BEGIN;\nSELECT undistribute_table('dhara_task');\nCOMMIT;"},
+    "dhara.D061": {"name": "'order-17'"},
+    "dhara.D062": {"name": "`reports`"},
+    "dhara.D091": {"name": "nightly report"},
+}
+
+
 def _trouble(trouble: doctor.ProblemType) -> str:
-    remedy = trouble.remedy.replace("{{", "{").replace("}}", "}")
+    remedy = trouble.remedy.format(**EXAMPLE | EXAMPLES.get(trouble.id, {}))
     parts = [
         "\n\n".join(lines) if is_text else "```text\n{}\n```".format("\n".join(lines))
         for is_text, lines in itertools.groupby(remedy.splitlines(), key=lambda line: line.endswith((".", ":")))

@@ -85,6 +85,13 @@ def test_every_check_has_a_section():
 def test_every_doctor_check_has_a_section():
     page = (ROOT / "docs/reference/doctor.md").read_text(encoding="utf-8")
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == [trouble.id for trouble in doctor.troubles()]
+    assert re.findall(r"\{\w+.*?\}", page) == []
+
+
+def test_only_the_guarantees_and_the_pages_for_contributors_name_tests_and_drills():
+    names = re.compile(r"\btest_\w+\.py\b|::test_|\b(?:P[AHL]|W\d{1,2})\b")
+    pages = {page.name for page in (ROOT / "docs").rglob("*.md") if names.search(page.read_text(encoding="utf-8"))}
+    assert pages <= {"guarantees.md", "benchmarks.md", "internals.md"}
 
 
 def test_the_changelog_knows_the_newest_check_of_each_kind():
