@@ -1,4 +1,4 @@
-# Publishes a tag such as v1.0.0 to PyPI. "Release" in CONTRIBUTING.md explains how to set up trusted publishing.
+# Publishes a tag such as v1.1.0 to PyPI. "Release" in CONTRIBUTING.md explains how to set up trusted publishing.
 name: Publish
 
 on:
@@ -25,6 +25,8 @@ jobs:
         with:
           python-version: "3.14"
       - run: python -m venv .venv && .venv/bin/pip install -e '.[demo]' uv
+      - name: Add this repository's address to the README and the metadata
+        run: python .ci/prepare_for_pypi.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_REF_NAME"
       - run: .ci/package dist
       - name: Check that the tag is the version
         run: test -e "dist/django_dhara-${GITHUB_REF_NAME#v}.tar.gz"
