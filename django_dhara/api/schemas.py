@@ -491,8 +491,8 @@ class ProblemDocument(BaseModel):
     field: str = Field("", description="The path of the invalid field, if any, such as `tasks[2].priority`.")
     errors: list[Error] = Field(
         default_factory=list,
-        description=f"Up to {MAX_ERRORS} fields that failed schema validation or, if there are none, the first field "
-        "that failed a later check.",
+        description=f"Up to {MAX_ERRORS} fields that failed schema validation or, if there are none, those of the "
+        "first task that was rejected.",
     )
 
 

@@ -261,7 +261,7 @@ SELECT EXISTS (
 def replay(
     topic: str | Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
 ) -> int:
-    """Deliver stored events to a subscriber that missed them, such as a new subscriber or one that has been fixed.
+    """Deliver stored events to a subscriber that has not received them, such as a new one.
 
     Each event reaches a subscriber once, even if several processes replay at once. Transactions that are already open
     when the replay starts may have published events that are not visible yet, so this function first waits for those
@@ -274,7 +274,7 @@ def replay(
         patience: the longest time to wait for open transactions, as seconds or a timedelta.
 
     Returns:
-        The number of tasks that were enqueued.
+        The number of events that were delivered. A unique subscriber may get fewer tasks.
 
     Raises:
         TimeoutError: a transaction is still open. Nothing was enqueued.

@@ -59,10 +59,10 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
     #: The exact state. Django's `status` has fewer values.
     state: State = field(default=State.PENDING, compare=False)
-    #: True if a task with the same idempotency key already existed, so no new task was created.
+    #: True if no task was created, because one with the same idempotency key exists or an equal unique task is waiting.
     duplicate: bool = field(default=False, compare=False)
     #: False until the transaction that enqueued the task has committed. Leaving an `atomic()` block without an
-    #: exception does not guarantee a commit.
+    #: exception does not guarantee a commit. With autocommit off, it stays False.
     committed: bool = field(default=True, compare=False)
     #: The last value that the function passed to `context.progress()`.
     progress: Any = field(default=None, compare=False)

@@ -1,4 +1,4 @@
-"""Chooses the shard for a new task or event. docs/howto/shards.md lists the rules."""
+"""Chooses the shard for a new task or event. docs/reference/shards.md lists the rules."""
 
 from __future__ import annotations
 
