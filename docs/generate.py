@@ -444,11 +444,25 @@ def comparison_table() -> str:
     return "\n".join([*rows, "", f"Measured on {_circumstances(runs['W1'])}."])
 
 
+#: The rows of W19 that help a user to choose, each with its title in the manual.
+REAL_TASKS = {
+    "bare, 4 loops": "no queue, 4 processes",
+    "4 processes": "Dhara, 4 processes",
+    "celery, prefork": "Celery, 4 processes",
+    "default threads": "Dhara, 10 threads",
+    "celery, thread pool": "Celery, 10 threads",
+    "CONN_MAX_AGE=0, threads": "Dhara, 10 threads, `CONN_MAX_AGE=0`",
+    "limit for each row": "Dhara, 10 threads, with a limit for each row",
+    "atomic=True": "Dhara, 10 threads, `atomic=True`",
+    "async def": "Dhara, `async def`",
+}
+
+
 def real_tasks_table() -> str:
     """The rates of the tasks that use the ORM."""
-    run = _benchmarks()["W19"]
-    rows = [f"| {name} | {row['medians']['rate']:,.0f} |" for name, row in run["rows"].items()]
-    return "\n".join(["| | tasks/s |", "|---|--:|", *rows, "", f"Measured on {_circumstances(run)}."])
+    measured = _benchmarks()["W19"]["rows"]
+    rows = [f"| {title} | {measured[name]['medians']['rate']:,.0f} |" for name, title in REAL_TASKS.items()]
+    return "\n".join(["| | tasks/s |", "|---|--:|", *rows])
 
 
 def _benchmarks() -> dict[str, Any]:

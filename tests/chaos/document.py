@@ -1,7 +1,7 @@
 """Generates the figures in README.md from the recorded runs.
 
-`python -m tests.chaos --record` appends a line of JSON to `results.jsonl` for each run, and updates the page. A failed
-run stays there until its bug is fixed. The commit that removes the line must say so.
+`python -m tests.chaos --record` appends a line of JSON to `results.jsonl` for each run, and updates the page. The file
+is emptied before the runs for a release are recorded. A run that fails stays there until then.
 """
 
 import json

@@ -422,6 +422,13 @@ def test_the_kept_page_is_made_from_the_kept_results():
     assert (results.FOLDER / "RESULTS.md").read_text(encoding="utf-8") == results.render(results.load())
 
 
+def test_the_workloads_that_the_manual_quotes_ran_on_one_machine_and_one_commit():
+    page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
+    runs = [results.load()[name] for name in {"W2", "W3", *re.findall(r"\bW\d+\b", page)}]  # it says "W1 to W4"
+    [(_, version)] = {(run["machine"]["cpu"], run["versions"]["django_dhara"]) for run in runs}
+    assert f"from version {version.split()[0]} " in page
+
+
 def test_the_reasons_name_exactly_the_workloads_that_missed_a_target():
     missed = {name for name, run in results.load().items() for each in run["targets"] if each["must_held"] is False}
     page = (results.FOLDER / "REASONS.md").read_text(encoding="utf-8")
