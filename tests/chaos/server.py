@@ -157,7 +157,8 @@ class ChaosServer:
         self.ask(f"CREATE ROLE {ROLE} LOGIN")
 
     def connect(self, **options):
-        """Open a direct connection, bypassing any proxy or pooler."""
+        """Open a direct connection, bypassing any proxy or pooler, and the isolation level that a profile has set."""
+        options = {"options": r"-c default_transaction_isolation=read\ committed"} | options
         return psycopg.connect(**self.parameters | options, autocommit=True, application_name="nemesis")
 
     def copy_database(self, name):
