@@ -4,7 +4,8 @@ from time import monotonic, sleep
 
 from django_dhara import cancel
 from django_dhara.encoding import rare_options
-from tests.chaos.mixed.catalog import action, cause, function, occurrence, rule
+from tests.chaos.mixed.capabilities.probes import probe
+from tests.chaos.mixed.catalog import action, cause, function, occurrence, path_of, rule
 from tests.chaos.mixed.records import event, run_of
 
 
@@ -38,7 +39,9 @@ def enqueue_under_the_defaults(user):
 
 @rule("defaults")
 def tasks_of_every_origin_keep_the_same_rules(e):
-    unfinished = (version for version in e.versions if version.state != "COMPLETED")
+    """A drill inserts its probes with its own SQL, so they have no rules."""
+    enqueued = (version for version in e.versions if version.function != path_of(probe))
+    unfinished = (version for version in enqueued if version.state != "COMPLETED")
     examples = {rare_options.rules(version.metadata): version for version in unfinished}
     if len(examples) > 1:
         yield f"tasks have the rules {sorted(examples)}", *examples.values()
