@@ -55,9 +55,10 @@ def _summary(runs):
     tasks, minutes = sum(run["tasks"] for run in runs), sum(run["minutes"] for run in runs)
     violations = sum(len(run["violations"]) for run in runs)
     dates, machines = zip(*(re.match(r"(\S+): (.*?);", run["on"]).groups() for run in runs), strict=True)
+    period = f"on {dates[0]}" if len(set(dates)) == 1 else f"from {min(dates)} to {max(dates)}"
     return (
         f"**{violations} violations** in {tasks:,} tasks, {len(runs)} runs, {minutes:,.0f} minutes under faults.\n"
-        f"The runs were recorded from {min(dates)} to {max(dates)}, on {' and '.join(dict.fromkeys(machines))}."
+        f"The runs were recorded {period}, on {' and '.join(dict.fromkeys(machines))}."
     )
 
 
