@@ -19,6 +19,7 @@ from django_dhara.limits import rate_tokens
 from django_dhara.models import LimitKey
 from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
+from tests.support.runs import a_run
 
 pytestmark = [pytest.mark.versions, pytest.mark.django_db]
 
@@ -142,7 +143,9 @@ def test_a_waiter_that_cannot_get_a_token_in_time_fails_immediately(rate, wait):
 )
 def test_a_run_reserves_no_token_that_comes_after_its_timeout(wait, timeout, soft_timeout, tokens_reserved):
     """A killed child process could not return the token, and an overdue thread would hold it until it is useless."""
-    reset = current_run.set(SimpleNamespace(seconds=10.0, timeout=timeout, soft_timeout=soft_timeout))
+    run = a_run(task=SimpleNamespace(soft_timeout=soft_timeout), started=100.0, ended=110.0)
+    run.claim.timeout = timeout
+    reset = current_run.set(run)
     try:
         wait()
     finally:
