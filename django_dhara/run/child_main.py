@@ -41,6 +41,7 @@ from django_dhara.run import (
     child_gate,
     cutoff,
     execution,
+    fork_safety,
     forks,
     hangup,
     interrupts,
@@ -434,4 +435,7 @@ class Child:
             sleep(EXIT_GRACE_SECONDS)
         else:
             log_lines.CHILD_STOP_CUT_OFF.log(child=self._pid, seconds=STOP_SECONDS)
-        forks.exit_process(1)
+        try:
+            fork_safety.flush_files(including_new=True)  # the main thread will not get that far
+        finally:
+            forks.exit_process(1)

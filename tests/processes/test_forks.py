@@ -92,11 +92,18 @@ def test_forks_share_only_the_generators_of_numpy_that_the_project_has_seeded(pr
     assert [one == other for one, other in zip(first, second, strict=True)] == [True, False, False, True, False]
 
 
-def test_forks_write_what_their_files_have_buffered_exactly_once(probe, tmp_path):
-    setup = """
+@pytest.mark.parametrize(
+    "delay",
+    ["", "atexit.register(time.sleep, 600)", "threading.Thread(target=time.sleep, args=[600], daemon=False).start()"],
+    ids=["prompt exit", "slow exit function", "leftover thread"],
+)
+def test_forks_write_what_their_files_have_buffered_exactly_once(probe, tmp_path, delay):
+    setup = f"""
+import atexit, threading, time
 files = [open("early", "a")]
 files[0].write("loaded ")
 def write():
+    {delay}
     files.append(open("late", "a"))
     return [file.write("ran ") for file in files]
 """
