@@ -50,6 +50,7 @@ def test_each_group_has_its_own_worker_and_no_queue_is_left_out(crew, database, 
     plot.enqueue(), database.add("count", "other", queue="other")
     until(lambda: database.effects("plot") and database.effects("other"), 60)
     assert database.effects("video") == 1
+    until(lambda: database.rows(WORKERS)[0][-1] > 1, 60, what="the second child, which does not count while it is late")
     assert database.rows(WORKERS) == [
         ("box/default", [], ["video", "mail", "sms"], 2),
         ("box/default/mail+sms", ["mail", "sms"], [], 3),

@@ -38,7 +38,7 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
     right = crew.start("--queues", "right")
     long = database.add("doze", "long", 5.0, queue="right")
     until(lambda: database.effects("long") == 1)
-    wrong = crew.start("--queues", "wrong", PYTHONPATH=path, FAKETIME=step, **FAKED)
+    wrong = crew.start("--queues", "wrong", PYTHONPATH=path, FAKETIME=step, DHARA_LEASE_SECONDS=4, **FAKED)
     time = database.add("x", function="watch.now", queue="wrong")
     until(lambda: database.states(time) == ["COMPLETED"])
     [[off]] = database.rows(
@@ -46,7 +46,7 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
     )
     assert off, "its clock is right"
     tomorrow = database.add("count", "too early", queue="wrong", run_at="tomorrow")
-    own = database.add("own", "own", 3.0, function="watch.wait", queue="wrong")
+    own = database.add("own", "own", 6.0, function="watch.wait", queue="wrong")  # longer than its lease
     until(lambda: database.states(long, own) == ["COMPLETED"] * 2)
     assert [database.effects(name) for name in ("long", "own", "too early")] == [1, 1, 0]
     assert database.states(tomorrow) == ["PENDING"]

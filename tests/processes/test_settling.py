@@ -8,6 +8,7 @@ from django.db import connections
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.run.cutoff import CLEANUP_SECONDS
 from django_dhara.worker import Worker
 from tests.app.tasks import _RETURNED, count
 from tests.support.polling import for_as_long_as, until
@@ -216,7 +217,7 @@ def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(
     task = database.add("doze", "cut off", 60.0)
     until(lambda: database.effects("cut off") == 1)
     proxy.freeze()
-    assert worker.stop(1 + 5 + 5) == 1
+    assert worker.stop(1 + CLEANUP_SECONDS + 5 + 5) == 1
     assert "could not write 1 outcome(s)" in worker.log
     assert database.states(task) == ["RUNNING"]
 
