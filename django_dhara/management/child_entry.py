@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from django_dhara.management import console
-from django_dhara.run import child_main, interpreters, preloader_main
+from django_dhara.run import child_main, fork_safety, interpreters, preloader_main
 
 
 def main() -> None:
@@ -15,3 +15,4 @@ def main() -> None:
         child_main.exit_with_parent()
         connection, gate = values["descriptors"]
         child_main.main(connection, gate, values["modules"])
+        fork_safety.flush_files(including_new=True)  # Python skips the files that its daemon threads keep alive

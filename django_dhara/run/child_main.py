@@ -65,6 +65,8 @@ from django_dhara.telemetry.task_warnings import TaskWarning
 IDLE_SECONDS = 60.0
 #: Once its connection is closed, an idle child has this long for the receivers of `child_stopping`, and then to exit.
 STOP_SECONDS, EXIT_GRACE_SECONDS = 10.0, 1.0
+#: If it has not exited by then, it has this much longer to flush its files.
+FLUSH_SECONDS = 1.5
 #: The parent is woken before this many bytes of messages are unread, so that sending never waits for a sleeping parent.
 MAX_UNREAD_BYTES = 7000
 _PR_SET_PDEATHSIG = 1
@@ -137,6 +139,11 @@ def _exit_with_programs() -> NoReturn:
     with suppress(OSError):
         os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(1)
+
+
+def _flush_files_when(event: threading.Event) -> None:
+    event.wait()
+    fork_safety.flush_files(including_new=True)
 
 
 class Child:
@@ -430,12 +437,17 @@ class Child:
         """Exit the process, because the parent has exited or has closed the connection."""
         if self._current is not None or self._shared.runs:
             _exit_with_programs()
+        # A flush can block, so it needs a thread. That must start now, since an exiting interpreter starts no threads.
+        is_late = threading.Event()
+        flusher = threading.Thread(target=_flush_files_when, args=[is_late], name="dhara-flush", daemon=True)
+        with suppress(RuntimeError):  # the child must exit even if it has run out of threads
+            flusher.start()
         self._commands.put(None)
         if self.has_stopped.wait(STOP_SECONDS):
             sleep(EXIT_GRACE_SECONDS)
         else:
             log_lines.CHILD_STOP_CUT_OFF.log(child=self._pid, seconds=STOP_SECONDS)
-        try:
-            fork_safety.flush_files(including_new=True)  # the main thread will not get that far
-        finally:
-            forks.exit_process(1)
+        is_late.set()
+        if flusher.is_alive():
+            flusher.join(FLUSH_SECONDS)
+        forks.exit_process(1)

@@ -38,6 +38,12 @@ if __name__ == "__main__":
 """
 #: The ways in which a preloaded process starts: split off before the worker, or as an interpreter for a suspect.
 WAYS = pytest.mark.parametrize("flags", [["--processes", "1"], []], ids=["split off", "on demand"])
+#: What a task may do that delays the exit of its child.
+DELAYS = {
+    "nothing": "",
+    "slow exit function": "atexit.register(time.sleep, 600)",
+    "leftover thread": "threading.Thread(target=time.sleep, args=[600], daemon=False).start()",
+}
 
 
 @pytest.fixture
@@ -92,11 +98,7 @@ def test_forks_share_only_the_generators_of_numpy_that_the_project_has_seeded(pr
     assert [one == other for one, other in zip(first, second, strict=True)] == [True, False, False, True, False]
 
 
-@pytest.mark.parametrize(
-    "delay",
-    ["", "atexit.register(time.sleep, 600)", "threading.Thread(target=time.sleep, args=[600], daemon=False).start()"],
-    ids=["prompt exit", "slow exit function", "leftover thread"],
-)
+@pytest.mark.parametrize("delay", DELAYS.values(), ids=DELAYS)
 def test_forks_write_what_their_files_have_buffered_exactly_once(probe, tmp_path, delay):
     setup = f"""
 import atexit, threading, time
@@ -109,6 +111,34 @@ def write():
 """
     probe("write()", setup)
     assert [(tmp_path / name).read_text() for name in ("early", "late")] == ["loaded ran ran ", "ran ran "]
+
+
+@pytest.mark.parametrize("delay", DELAYS.values(), ids=DELAYS)
+def test_a_new_interpreter_writes_what_its_files_have_buffered(probe, tmp_path, delay):
+    setup = f"""
+import atexit, threading, time
+files = []
+def write():
+    {delay}
+    files.append(open("late", "a"))
+    return files[0].write("ran ")
+"""
+    probe("write()", setup, DHARA_START_METHOD="spawn")
+    assert (tmp_path / "late").read_text() == "ran ran "
+
+
+def test_a_child_exits_by_itself_although_a_file_cannot_be_flushed(probe):
+    """If the worker had to kill the child, the programs that it has started would be killed too."""
+    setup = """
+import subprocess, threading
+def fill_a_pipe():
+    threading.Thread(target=open(os.pipe()[1], "wb").write, args=[bytes(5_000_000)], daemon=False).start()
+    return subprocess.Popen(["sleep", "120"]).pid
+"""
+    survivors = [*filter(lives, probe("fill_a_pipe()", setup))]
+    for pid in survivors:
+        os.kill(pid, signal.SIGKILL)
+    assert len(survivors) == 2
 
 
 def test_the_pool_and_the_cache_that_the_project_has_used_do_not_prevent_forks(probe, redis_url):
