@@ -22,6 +22,7 @@ def test_three_workers_share_a_hundred_tasks(crew, database):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_five_thousand_tasks_run_once_each_on_four_processes(crew, database):
     workers = [crew.start("--concurrency", "8") for _ in range(4)]
     database.rows(_FILL.format(count=5000))
