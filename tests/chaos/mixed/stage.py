@@ -22,6 +22,8 @@ from tests.support.processes import Process, free_port
 ACTOR = ("-m", "tests.chaos.mixed.actor")
 #: The occurrences that need a fault.
 FROM_FAULTS = ("rescued", "batches hit by a kill", "batches hit by a freeze")
+#: The rules that the usual mix of actions rarely lets a planted bug break, each with the occurrence to ask for instead.
+RARELY_BROKEN = {"rate": RATE_REACHED, "unique": "arguments replaced"}
 
 _LEFT = """
 SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link), (SELECT last_value FROM chaos_order)
@@ -71,8 +73,8 @@ class MixedStage(Stage):
             missed = Verdict([], verdict.hits(e), self.floors).missed
             self.plan.write_missing(missed)
             return not missed
-        if "rate" in broken:  # the usual mix of actions rarely has enough tasks to exceed one
-            self.plan.write_missing([RATE_REACHED])
+        if wanted := [occurrence for name, occurrence in RARELY_BROKEN.items() if name in broken]:
+            self.plan.write_missing(wanted)
         return any(any(rule(e)) for rule, name in catalog.RULES.items() if name in broken)
 
     def _is_overloaded(self):
