@@ -148,13 +148,18 @@ def leave_lite(text):
 
 @task(takes_context=True)
 def chatter(context, name, attribute, size=10):
-    """Report progress continuously until the given attribute of the context is true."""
-    mark(name)
+    """Report progress continuously until the function is told to stop, and check that attribute of the context.
+
+    A canceled function gets its CancelledError a moment after `context.canceled` is set. This one waits for the
+    exception, which would otherwise interrupt the last `mark()`.
+    """
     with suppress(asyncio.CancelledError):
-        while not getattr(context, attribute):
+        mark(name)
+        while not context.stopping:
             context.progress("x" * size)
             time.sleep(0.002)
-    mark(f"{name} was told")
+    if getattr(context, attribute):
+        mark(f"{name} was told")
 
 
 @task(takes_context=True)
