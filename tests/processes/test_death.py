@@ -285,9 +285,12 @@ def slow_renewals(database, seconds):
 
 @pytest.mark.slow
 def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, database, tmp_path):
-    tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]  # added first, for one claim
+    tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]
     worker = crew.start("--concurrency", "60", "--no-reap", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=6)
     until(lambda: database.effects() == 60)
+    with worker.frozen():  # make all leases due together, since smaller groups would be renewed in time
+        until(lambda: database.value("SELECT max(lease_until) < now() + interval '3.5 s' FROM dhara_task"))
+    until(lambda: database.value("SELECT count(DISTINCT lease_until) FROM dhara_task") == 1)
     with slow_renewals(database, 0.035):  # renewing all takes 2.1 s, but a statement times out after 1.44 s
         worker.says("will try again: canceling statement due to statement timeout")
         # The failed statement takes so long that some renewals may be late once. If none succeeded, all leases would
