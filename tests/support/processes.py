@@ -26,6 +26,8 @@ from tests.support.polling import exit_code, until
 
 #: What every worker of a test runs with, unless the test says otherwise.
 DEFAULTS = {"DHARA_LEASE_SECONDS": "2", "DHARA_SWEEP_SECONDS": "0.3", "DHARA_POLL_SECONDS": "0.2"}
+#: How long a process may take to save its coverage when it exits. That needs about half a second of CPU time.
+SAVE_COVERAGE_SECONDS = 2.0
 
 launchers = Launchers()
 
@@ -93,6 +95,8 @@ class Process:
 
     def ends(self, seconds=15.0):
         """Wait for its end and return the exit code."""
+        if "COVERAGE_PROCESS_START" in os.environ:
+            seconds += SAVE_COVERAGE_SECONDS
         return exit_code(self.popen, seconds)
 
     def stop(self, seconds=15.0):
@@ -116,7 +120,7 @@ class Process:
         if "COVERAGE_PROCESS_START" in os.environ and self.lives:
             with suppress(OSError, subprocess.TimeoutExpired):  # it may have just ended, or be stuck
                 self.signal(signal.SIGXCPU)  # see tests/settings.py
-                self.popen.wait(0 if self._stat()[0] == "T" else 2)
+                self.popen.wait(0 if self._stat()[0] == "T" else SAVE_COVERAGE_SECONDS)
 
     @contextmanager
     def frozen(self):
