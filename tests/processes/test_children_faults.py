@@ -273,6 +273,7 @@ def test_a_child_is_replaced_after_max_tasks_per_child(crew, database):
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # the worker starts several new interpreters in a row before it gives up
 def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\nif 'dhara-child' in sys.orig_argv:\n"

@@ -373,7 +373,7 @@ def test_a_port_that_is_taken_is_left_alone(monkeypatch):
             open_shop.free_port()
 
 
-# The whole demo
+# The whole demo. These tests run alone, since it can take more than a minute to start beside a chaos run.
 
 
 @pytest.fixture
@@ -431,6 +431,7 @@ def finished(process):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
     foreign = a_task(function="somebody.elses", queue="theirs")
     code, said = finished(demo("--orders", "60"))
@@ -446,6 +447,7 @@ def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("word", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_demo_leaves_no_process(demo, word):
     process = demo("--orders", "600")
@@ -458,6 +460,7 @@ def test_a_stopped_demo_leaves_no_process(demo, word):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_a_killed_demo_leaves_no_process(demo):
     process = demo("--orders", "600")
     wait_for_workers(process)
@@ -466,6 +469,7 @@ def test_a_killed_demo_leaves_no_process(demo):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_a_demo_whose_worker_dies_says_so(demo):
     process = demo("--orders", "600")
     wait_for_workers(process)
@@ -477,6 +481,7 @@ def test_a_demo_whose_worker_dies_says_so(demo):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_a_served_shop_has_an_admin_and_closes_cleanly(demo):
     process = demo("--orders", "0", "--serve")
     said = ""
@@ -516,6 +521,7 @@ def home():
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_the_demo_starts_a_postgresql_of_its_own(home):
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("DJANGO", "DATABASE", "PG"))}
     command = [sys.executable, "manage.py", "dhara_demo", "--orders", "20"]
