@@ -148,10 +148,10 @@ def leave_lite(text):
 
 @task(takes_context=True)
 def chatter(context, name, attribute, size=10):
-    """Report progress continuously until the function is told to stop, and check that attribute of the context.
+    """Report progress until the worker stops or the task is canceled. Then record if the given attribute is true.
 
-    A canceled function gets its CancelledError a moment after `context.canceled` is set. This one waits for the
-    exception, which would otherwise interrupt the last `mark()`.
+    The CancelledError arrives a moment after `context.canceled` is set. The loop waits for the exception, which would
+    otherwise interrupt the last `mark()`.
     """
     with suppress(asyncio.CancelledError):
         mark(name)

@@ -36,6 +36,7 @@ def runs_of(database):
     return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
 
 
+# Beside a chaos run, the workers outrun the operator, and several rounds of 1,000 tasks exceed the time limit.
 @pytest.mark.parametrize("many", [300, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.alone])])
 def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many):  # G01
     for _ in range(2):
