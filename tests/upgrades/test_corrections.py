@@ -17,6 +17,7 @@ pytestmark = pytest.mark.thorough
     ("version", "release", "first_mark"),
     [
         pytest.param("previous", versions.THIRD, None, id="format 3"),
+        pytest.param("previous", versions.FOURTH, "resolved:", id="format 4"),
         pytest.param("previous", versions.previous(), "resolved:", id="previous"),
         pytest.param("present", versions.previous(), "resolved:", id="present"),
     ],

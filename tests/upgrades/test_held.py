@@ -55,7 +55,7 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
 
 
 @pytest.mark.parametrize(
-    "release", [versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH], ids=list("1234")
+    "release", [versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH, versions.FIFTH], ids=list("12345")
 )
 def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection):
     make_tables("previous")

@@ -212,7 +212,8 @@ def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, da
 
 
 @pytest.mark.parametrize(
-    ("commit", "count"), [(RELEASED, 4), (versions.SECOND, 11), (versions.THIRD, 22), (versions.FOURTH, 24)]
+    ("commit", "count"),
+    [(RELEASED, 4), (versions.SECOND, 11), (versions.THIRD, 22), (versions.FOURTH, 24), (versions.FIFTH, 26)],
 )
 def test_our_rewritten_migrations_keep_their_released_digests(garden, database, checkout, commit, count):
     """Whichever version has applied them, the other one finds nothing changed."""

@@ -20,10 +20,6 @@ pytestmark = pytest.mark.thorough
 
 #: Makes a test use the release before typed arguments, mail and commands as the previous version.
 with_format_2 = pytest.mark.parametrize("release", [versions.SECOND], ids=["format 2"])
-with_either_release = pytest.mark.parametrize(
-    "release",
-    [pytest.param(versions.previous(), id="previous"), pytest.param(versions.SECOND, id="format 2")],
-)
 
 
 def test_workers_require_only_the_migrations_of_the_previous_release(folders):
@@ -47,6 +43,8 @@ def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, data
         pytest.param(versions.SECOND, "present", id="format 2"),
         pytest.param(versions.THIRD, "present", id="format 3"),
         pytest.param(versions.THIRD, "previous", id="format 3, on its tables"),
+        pytest.param(versions.FOURTH, "present", id="format 4"),
+        pytest.param(versions.FOURTH, "previous", id="format 4, on its tables"),
     ],
 )
 def test_this_version_also_works_beside_older_releases(both, crews, database, tables, make_tables):
@@ -80,6 +78,7 @@ def ends(database, ids):
     return set(rows)
 
 
+@pytest.mark.parametrize("release", [versions.FOURTH, versions.previous()], ids=["format 4", "previous"])
 @pytest.mark.parametrize(
     ("killed", "tables"),
     [
@@ -111,7 +110,9 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
 
 
 @pytest.mark.slow
-@with_either_release
+@pytest.mark.parametrize(
+    "release", [versions.SECOND, versions.FOURTH, versions.previous()], ids=["format 2", "format 4", "previous"]
+)
 def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make_tables):
     """Migrate first, then replace the workers one by one, while both versions keep enqueueing."""
     previous, present = both

@@ -11,10 +11,6 @@ from tests.upgrades import versions
 
 pytestmark = pytest.mark.thorough
 
-with_either_release = pytest.mark.parametrize(
-    "release", [versions.THIRD, versions.previous()], ids=["format 3", "previous"]
-)
-
 ENQUEUE = """
 from tests.app import stepped, upgraded
 from tests.app.models import Book, Parcel
@@ -58,8 +54,13 @@ def effects(database):
 
 @pytest.mark.parametrize(
     ("release", "defaults"),
-    [(versions.THIRD, "1.0"), (versions.previous(), "1.0"), (versions.previous(), "1.1")],
-    ids=["format 3", "previous", "new defaults"],
+    [
+        pytest.param(versions.THIRD, "1.0", id="format 3"),
+        pytest.param(versions.FOURTH, "1.0", id="format 4"),
+        pytest.param(versions.FOURTH, "1.1", id="format 4, then new defaults"),
+        pytest.param(versions.previous(), "1.0", id="previous"),
+        pytest.param(versions.previous(), "1.1", id="previous, then new defaults"),
+    ],
 )
 def test_tasks_that_the_previous_version_left_waiting_finish_correctly(
     shell, both, crews, database, tmp_path, release, defaults
@@ -123,7 +124,9 @@ def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(sh
     assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
 
 
-@with_either_release
+@pytest.mark.parametrize(
+    "release", [versions.THIRD, versions.FOURTH, versions.previous()], ids=["format 3", "format 4", "previous"]
+)
 def test_the_previous_version_continues_the_waits_of_this_one(shell, both, crews, database):
     both[1].migrate()
     shell("present", "from tests.app.upgraded import *; sleeps.enqueue(), receives.enqueue()")

@@ -1,12 +1,13 @@
-"""Warnings need no new tables, and the previous version removes them with their tasks."""
+"""Warnings need no new tables, and the release before them removes them with their tasks."""
 
 import pytest
 
-from tests.upgrades.versions import NAMES
+from tests.upgrades.versions import FOURTH, NAMES
 
 pytestmark = pytest.mark.thorough
 
 
+@pytest.mark.parametrize("release", [FOURTH], ids=["format 4"])
 @pytest.mark.parametrize("tables", NAMES)
 def test_the_previous_version_erases_and_prunes_warnings(crews, database, tables, make_tables):
     make_tables(tables)
