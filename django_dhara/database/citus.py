@@ -54,10 +54,19 @@ def managed_tables(execute: Execute) -> list[ManagedTable]:
     return tables
 
 
-def describe(tables: list[ManagedTable]) -> str:
-    """Name the tables by their kind, such as "dhara_log, dhara_task (reference tables)"."""
-    kinds = dict.fromkeys(table.kind for table in tables)
-    return "; ".join(f"{', '.join(table.name for table in tables if table.kind == kind)} ({kind})" for kind in kinds)
+def describe(tables: list[ManagedTable], max_names: int | None = None) -> str:
+    """Name the tables by their kind, such as "dhara_log, dhara_task (reference tables)".
+
+    Args:
+        max_names: how many tables of each kind to name. The others are only counted.
+    """
+    parts = []
+    for kind in dict.fromkeys(table.kind for table in tables):
+        names = [table.name for table in tables if table.kind == kind]
+        shown = names[:max_names]
+        more = f" and {len(names) - len(shown)} more" if shown != names else ""
+        parts.append(f"{', '.join(shown)}{more} ({kind})")
+    return "; ".join(parts)
 
 
 def remedy(tables: list[ManagedTable]) -> str:

@@ -47,3 +47,15 @@ def test_a_worker_exits_before_it_writes_anything(patient, crew):
     assert "Traceback" not in worker.log
     assert patient.database.states() == {"PENDING"}
     assert patient.database.value("SELECT count(*) FROM dhara_worker") == 0
+
+
+def test_a_worker_logs_the_remedy_even_if_citus_manages_every_table(patient, crew):
+    patient.does(PARTITIONS, "CREATE TABLE pg_dist_schema AS SELECT 'public'::regnamespace::oid AS schemaid")
+    patient.does("INSERT INTO pg_dist_partition SELECT oid, 'n', 's', 1 FROM pg_class WHERE relkind = 'r'")
+    tables = patient.has("dhara.D053").details["tables"]
+    worker = crew.run("dhara_worker")
+    assert worker.ends() == 1
+    assert (
+        f"Citus manages {', '.join(tables[:3])} and {len(tables) - 3} more (tables in the distributed schema public). "
+        "Undistribute them with the SQL that `manage.py dhara_doctor` prints."
+    ) in worker.log

@@ -46,9 +46,12 @@ def start_node(stack):
     return server
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def citus():
-    """The coordinator. Its tables start in the schema `shop`, except `app_parcel`, which is distributed."""
+    """The coordinator. Its tables start in the schema `shop`, except `app_parcel`, which is distributed.
+
+    Each test gets a new cluster, because a failed test can leave distributed tables or prepared transactions behind.
+    """
     if not binaries.has_library(binaries.find(Place.of().account()), "citus"):
         pytest.skip("needs the PostgreSQL extension Citus")
     with ExitStack() as stack:
@@ -79,16 +82,11 @@ def citus():
 
 @pytest.fixture
 def crew(citus, tmp_path):
-    """Starts processes on the emptied coordinator, with a role that owns nothing and has no special rights."""
-    tables = citus.database.value(
-        "SELECT string_agg(tablename, ', ') FROM pg_tables WHERE tablename ~ '^dhara_(?!migration|sweep)'"
-    )
-    citus.database.rows(f"TRUNCATE app_parcel, {tables}")
+    """Starts processes on the coordinator, with a role that owns nothing and has no special rights."""
     url = citus.env["DATABASE_URL"].replace(f"//{citus.parameters['user']}@", "//shop@")
     crew = Crew(tmp_path, citus.database, DATABASE_URL=url, **PROJECT)
     yield crew
     crew.end()
-    citus.database.rows("SELECT recover_prepared_transactions()")  # their locks would block the next test
 
 
 def call(crew, function):
@@ -170,13 +168,14 @@ def test_a_task_can_start_before_the_nodes_have_committed(crew):
     assert writes(database) == {"committed": 1, "task of the commit": 1}
 
 
-def assert_refused_and_apply_remedy(crew, what):
+def assert_refused_and_apply_remedy(crew, what, logged):
     worker = crew.run("dhara_worker")
     [finding] = problems(crew)
     assert worker.ends() == 1
     assert finding["id"] == "dhara.D053"
     assert what in finding["what"]
-    assert finding["what"] in worker.log
+    # The worker names only the first few tables of each kind.
+    assert f"{logged}. Undistribute them with the SQL that `manage.py dhara_doctor` prints." in worker.log
     for statement in finding["details"]["command"].splitlines():
         crew.database.rows(statement)
 
@@ -188,11 +187,11 @@ def test_tables_that_citus_manages_are_refused_until_the_remedy_is_applied(crew)
     database.rows("SELECT create_distributed_table('dhara_task', NULL)")
     database.rows("SELECT create_reference_table('dhara_attempt')")
     database.rows("SELECT citus_add_local_table_to_metadata('dhara_slot')")
-    assert_refused_and_apply_remedy(
-        crew,
+    what = (
         "dhara_attempt (reference tables); dhara_slot (Citus local tables); "
-        "dhara_task, dhara_worker (distributed tables)",
+        "dhara_task, dhara_worker (distributed tables)"
     )
+    assert_refused_and_apply_remedy(crew, what, logged=what)
     assert crew.run("dhara_worker", "--burst").ends() == 0
     assert set(database.history(task)) == {"FAILED"}
     assert problems(crew) == []
@@ -203,7 +202,8 @@ def test_a_distributed_schema_is_refused_until_the_remedy_is_applied(crew):
     task = database.add("fail")
     assert crew.run("dhara_worker", "--burst").ends() == 0
     database.rows("SELECT citus_schema_distribute('shop')")
-    assert_refused_and_apply_remedy(crew, "dhara_worker (tables in the distributed schema shop)")
+    kind = "(tables in the distributed schema shop)"
+    assert_refused_and_apply_remedy(crew, f"dhara_worker {kind}", logged=f" more {kind}")
     second = database.add("fail")  # its failure needs a new id in dhara_attempt
     assert crew.run("dhara_worker", "--burst").ends() == 0
     assert set(database.history(task)) == set(database.history(second)) == {"FAILED"}

@@ -106,8 +106,9 @@ class Connector:
     def _refuse_citus_tables(self) -> None:
         if tables := citus.managed_tables(self._session.execute):
             self._session.close()
+            names = citus.describe(tables, max_names=3)  # the log would cut off the advice after a full list
             raise UnsupportedDatabase(
-                f"the queue needs ordinary tables on the coordinator, but Citus manages {citus.describe(tables)}. "
+                f"the queue needs ordinary tables on the coordinator, but Citus manages {names}. "
                 "Undistribute them with the SQL that `manage.py dhara_doctor` prints."
             )
 
