@@ -1,0 +1,1 @@
+from tests.support.stepped.world import world  # noqa: F401

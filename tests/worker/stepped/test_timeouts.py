@@ -1,0 +1,97 @@
+"""A run ends at its timeout. Its thread cannot be stopped, so its queries are refused instead."""
+
+import pytest
+
+from django_dhara.errors import SoftTimeout, TaskTimeout
+from tests.app.models import Effect
+from tests.app.tasks import mark
+from tests.support.stepped.world import HOUR, MINUTE, by_hand, history, row
+
+
+def test_a_run_times_out_at_its_timeout_and_is_retried(world):
+    task = by_hand.using(timeout=20).enqueue()
+    world.start()
+    world.run(19.9)
+    assert history(task) == []
+    world.run(0.3)
+    assert (history(task), row(task).failures) == (["TIMED_OUT"], 1)
+    world.run(1.1)  # the first retry is due within a second
+    world.runs[1].finish()
+    assert row(task).state == "COMPLETED"
+
+
+def test_by_default_a_run_times_out_after_an_hour(world):
+    task = by_hand.enqueue()
+    world.start()
+    world.run(HOUR - 1, step=5 * MINUTE)
+    assert history(task) == []
+    world.run(1.2)
+    assert history(task) == ["TIMED_OUT"]
+
+
+def test_the_timeout_counts_from_the_start_of_the_run(world):
+    task = by_hand.using(timeout=5).enqueue()
+    world.run(HOUR)
+    world.start()
+    world.run(4.9)
+    world.runs[0].finish()
+    assert (row(task).state, history(task)) == ("COMPLETED", [])
+
+
+def test_a_result_that_comes_after_the_timeout_is_ignored(world):
+    task = by_hand.using(timeout=5, max_attempts=1).enqueue()
+    world.start()
+    world.run(6)
+    world.runs[0].finish()
+    assert (row(task).state, history(task)) == ("DEAD", ["TIMED_OUT"])
+
+
+def test_a_timeout_frees_the_slot_although_the_function_goes_on(world):
+    by_hand.using(timeout=5, max_attempts=1, priority=1).enqueue()
+    by_hand.enqueue()
+    world.start("--concurrency", "1")
+    world.run(7)
+    assert [int(run.started_at) for run in world.runs] == [0, 5]
+
+
+@pytest.mark.parametrize(("attempts", "stop_last_attempt"), [(2, False), (2, True), (1, True)])
+def test_a_timed_out_run_is_cut_off(world, attempts, stop_last_attempt):
+    world.configure(STOP_LAST_ATTEMPT=stop_last_attempt)
+    by_hand.using(timeout=5, max_attempts=attempts).enqueue()
+    world.start()
+    [run] = world.runs
+    world.run(4.9)
+    run.call(lambda: mark("in time"))
+    world.run(0.3)
+    with pytest.raises(TaskTimeout):
+        run.call(lambda: mark("too late"))
+    assert [effect.task for effect in Effect.objects.all()] == ["in time"]
+
+
+def test_without_stop_last_attempt_the_last_attempt_may_finish_its_work(world):
+    world.configure(STOP_LAST_ATTEMPT=False)
+    task = by_hand.using(timeout=5, max_attempts=2).enqueue()
+    world.start()
+    world.run(12)
+    assert (row(task).state, history(task)) == ("DEAD", ["TIMED_OUT"] * 2)
+    world.runs[1].call(lambda: mark("late"))
+    assert [effect.task for effect in Effect.objects.all()] == ["late"]
+
+
+def test_a_soft_timeout_is_raised_in_the_function(world):
+    by_hand.using(soft_timeout=3, timeout=10).enqueue()
+    world.start()
+    [run] = world.runs
+    world.run(2.9)
+    assert run.interruption is None
+    world.run(0.2)
+    assert isinstance(run.interruption, SoftTimeout)
+
+
+def test_a_worker_exits_when_more_than_max_abandoned_functions_have_timed_out(world):
+    world.configure(MAX_ABANDONED=1)
+    for timeout in (2, 5):
+        by_hand.using(timeout=timeout, max_attempts=1).enqueue()
+    worker = world.start()
+    world.run(6)
+    assert (worker.exit_code, int(worker.exited_at)) == (1, 5)
