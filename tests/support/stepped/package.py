@@ -109,6 +109,7 @@ def _replace_operating_system(patch, scheduler):
     patch.setattr(waker, "threading", ChangedModule(threading, main_thread=threading.current_thread))
     patch.setattr(waker, "signal", ChangedModule(signal, signal=set_handler, set_wakeup_fd=lambda *_, **__: -1))
     patch.setattr(interrupts, "_raise_on_thread", raise_on_thread)
+    patch.setattr(interrupts, "_patch_cursors", lambda: None)  # it runs once per process, and `Database` would undo it
     patch.setattr(LeaseBackup, "start", lambda self: None)
     patch.setattr(Suspects, "isolate", lambda self, run: False)  # a rescued task runs on a thread, not in a child
     patch.setattr(AsyncExecutor, "submit", lambda *_: scheduler.refuse("An `async def` function needs real time."))

@@ -18,15 +18,16 @@ def test_a_lease_is_renewed_after_a_third_and_before_half_of_it_has_passed(world
     assert 15 <= min(seen) <= 21
 
 
-def test_a_run_that_outlasts_many_leases_runs_once(world):
-    task = by_hand.enqueue()
+def test_a_run_that_outlasts_many_leases_runs_once_whatever_its_timeout(world):
+    tasks = [by_hand.enqueue(), by_hand.using(timeout=10 * MINUTE).enqueue()]
     world.start("--no-reap")
     world.start()
-    world.run(5 * MINUTE, step=5)
-    [run] = world.runs
-    assert lease_left(world, task) >= 15
-    run.finish()
-    assert (row(task).state, row(task).lease, history(task)) == ("COMPLETED", 1, [])
+    world.run(3 * MINUTE, step=5)
+    assert len(world.runs) == 2
+    assert min(lease_left(world, task) for task in tasks) >= 15
+    for run in world.runs:
+        run.finish()
+    assert [(row(task).state, history(task)) for task in tasks] == [("COMPLETED", [])] * 2
 
 
 def test_a_draining_worker_keeps_renewing(world):

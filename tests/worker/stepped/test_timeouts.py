@@ -2,6 +2,7 @@
 
 import pytest
 
+from django_dhara import models
 from django_dhara.errors import SoftTimeout, TaskTimeout
 from tests.app.models import Effect
 from tests.app.tasks import mark
@@ -43,7 +44,10 @@ def test_a_result_that_comes_after_the_timeout_is_ignored(world):
     world.start()
     world.run(6)
     world.runs[0].finish()
-    assert (row(task).state, history(task)) == ("DEAD", ["TIMED_OUT"])
+    assert (row(task).state, history(task), len(world.runs)) == ("DEAD", ["TIMED_OUT"], 1)
+    attempt = models.Attempt.objects.get()
+    assert attempt.error_class == "django_dhara.errors.TaskTimeout"
+    assert attempt.message == "the task did not finish within 5 s"
 
 
 def test_a_timeout_frees_the_slot_although_the_function_goes_on(world):
@@ -88,10 +92,11 @@ def test_a_soft_timeout_is_raised_in_the_function(world):
     assert isinstance(run.interruption, SoftTimeout)
 
 
-def test_a_worker_exits_when_more_than_max_abandoned_functions_have_timed_out(world):
+def test_a_worker_exits_when_more_than_max_abandoned_functions_have_timed_out(world, caplog):
     world.configure(MAX_ABANDONED=1)
-    for timeout in (2, 5):
-        by_hand.using(timeout=timeout, max_attempts=1).enqueue()
+    tasks = [by_hand.using(timeout=timeout, max_attempts=1).enqueue() for timeout in (2, 5)]
     worker = world.start()
     world.run(6)
     assert (worker.exit_code, int(worker.exited_at)) == (1, 5)
+    assert "2 timed-out functions could not be stopped" in caplog.text
+    assert [row(task).state for task in tasks] == ["DEAD", "DEAD"]
