@@ -139,7 +139,8 @@ def _find_instances(kinds: tuple[type, ...]) -> list[Any]:
 def _is_read_and_written(file: Any) -> bool:
     """Children would read each other's data in such a file, as in a `TemporaryFile`."""
     is_open = isinstance(file, io.FileIO) and not file.closed
-    return is_open and file.mode == "rb+" and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+    # Before Python 3.15, a file that was opened with "w+" reports the mode "rb+".
+    return is_open and file.mode in ("rb+", "wb+") and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
 def _path_of(file: io.FileIO) -> Path:

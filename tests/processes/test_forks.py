@@ -201,6 +201,7 @@ def report():
     assert len(spans) == len({span["context"]["trace_id"] for span in spans}) == 2
 
 
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("setup", "reason"),
     [
