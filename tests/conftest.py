@@ -25,6 +25,7 @@ pytest.register_assert_rewrite("tests.support", "tests.defaults.rows")
 pytest_plugins = ["tests.support.second_tries", "tests.support.tiers"]
 
 from tests.support.effort import examples  # noqa: E402
+from tests.support.frozen_clock import FrozenClock  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402
 
 # With these defaults, every Hypothesis test is seeded and has no deadline, so a busy machine cannot make it fail.
@@ -187,6 +188,24 @@ def new_defaults(settings):
 @pytest.fixture
 def commits(transactional_db):
     """Let the test's transactions really commit."""
+
+
+@pytest.fixture
+def frozen_clock(db):
+    """Stop the clocks of the test database and of this process (see frozen_clock.py). Not for tests with workers.
+
+    Request it before any fixture that creates rows.
+    """
+
+    def execute(statement):
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+
+    is_rolled_back = connection.in_atomic_block
+    with FrozenClock(execute).installed() as clock:
+        yield clock
+    if not is_rolled_back:
+        clock.thaw_database()
 
 
 @pytest.fixture

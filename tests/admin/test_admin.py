@@ -46,17 +46,11 @@ def client(db):
     return a_client(*ALL)
 
 
-def about(sentence):
-    """What a page says, where a slow machine may need some seconds more."""
-    pattern = re.sub(r"\bnow\b", r"(now|\\d+ s ago)", re.sub(r"\b\d+( |\\ )s\b", r"\\d+ s", re.escape(sentence)))
-    return re.compile(pattern.replace("TIME", r"[\d-]{10} [\d:]{8} UTC"))
-
-
 # The page of one task
 
 
 @pytest.mark.versions
-def test_the_page_shows_payload_result_attempts_and_timeline(client):
+def test_the_page_shows_payload_result_attempts_and_timeline(frozen_clock, client):
     a_worker()
     task = a_task(
         State.COMPLETED,
@@ -73,12 +67,12 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
     for part in ('"args": [17]', '"name": "x"', '{"sum": 19}', "no route to host", "Traceback: line 7", "2/5"):
         assert part in seen
     steps = [
-        "Enqueued TIME 1 min ago",
+        "Enqueued 2026-10-14 14:20:50 UTC 1 min ago",
         "Attempt 1: failed after 10 s",
-        "Attempt 2 started TIME 5 s ago w1 box7:4711",
-        "Completed TIME now",
+        "Attempt 2 started 2026-10-14 14:22:25 UTC 5 s ago w1 box7:4711",
+        "Completed 2026-10-14 14:22:30 UTC now",
     ]
-    places = [about(step).search(seen, seen.index("Timeline")).start() for step in steps]
+    places = [seen.index(step, seen.index("Timeline")) for step in steps]
     assert places == sorted(places)
 
 
@@ -100,9 +94,9 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
         (State.CANCELED, {}, "Canceled now"),
     ],
 )
-def test_the_page_says_in_words_what_the_task_waits_for(client, state, columns, sentence):
+def test_the_page_says_in_words_what_the_task_waits_for(frozen_clock, client, state, columns, sentence):
     a_worker()
-    assert about(sentence).search(shown(client.get(page_of(a_task(state, **columns)))))
+    assert sentence in shown(client.get(page_of(a_task(state, **columns))))
 
 
 def test_the_page_explains_why_a_ready_task_is_not_claimed(client):
@@ -299,12 +293,12 @@ def test_a_button_takes_a_post_with_a_csrf_token(client):
 
 
 @pytest.mark.versions
-def test_each_changed_task_gets_a_log_entry_with_who_and_what(client):
+def test_each_changed_task_gets_a_log_entry_with_who_and_what(frozen_clock, client):
     dead, done = a_task(State.DEAD), a_task(State.COMPLETED)
     act(client, "retry", [dead, done])
     entry = LogEntry.objects.get()
     assert (entry.user, entry.object_id, entry.change_message) == (client.user, str(dead.pk), "Retried.")
-    assert about(f"Retried. TIME now by {client.user.username}").search(shown(client.get(page_of(dead))))
+    assert f"Retried. 2026-10-14 14:22:30 UTC now by {client.user.username}" in shown(client.get(page_of(dead)))
     assert "Retried." in shown(client.get(reverse("admin:dhara_task_history", args=[dead.pk])))
 
 
@@ -491,12 +485,12 @@ def test_a_button_is_shown_only_where_it_would_change_something(db):
 
 
 @pytest.mark.versions
-def test_the_worker_list_shows_status_and_running_tasks(client):
+def test_the_worker_list_shows_status_and_running_tasks(frozen_clock, client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
-    line = r"w1 box7:4711 0\.1\.0, up 2 h ✓ Alive last seen \d+ s ago email, default 1/10 send\(1\) \d+ s ago 0 runs –"
-    assert re.search(line, shown(response))
+    line = "w1 box7:4711 0.1.0, up 2 h ✓ Alive last seen 4 s ago email, default 1/10 send(1) 9 s ago 0 runs –"
+    assert line in shown(response)
     assert page_of(task) in response.content.decode()
     assert "send(1)" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))
 
@@ -510,7 +504,7 @@ def test_the_worker_list_shows_status_and_running_tasks(client):
         ({"stopped_at": ago(60)}, "Stopped"),
     ],
 )
-def test_a_worker_is_alive_late_draining_or_stopped(client, columns, expected):
+def test_a_worker_is_alive_late_draining_or_stopped(frozen_clock, client, columns, expected):
     a_worker(**columns)
     body = shown(client.get("/admin/dhara/worker/?status=all"))
     assert re.search(rf"w1 box7:4711 0\.1\.0, [\w ]+ \W {expected}", body)

@@ -33,7 +33,7 @@ def a_dead(**columns):
     return a_task(State.DEAD, **{**REFUSED, "failures": 5, **columns})
 
 
-def test_dead_tasks_are_grouped_by_function_and_error_with_a_sample(client):
+def test_dead_tasks_are_grouped_by_function_and_error_with_a_sample(frozen_clock, client):
     for age in (7250, 6000, 1850):
         task = a_dead(finished_at=ago(age))
     an_attempt(task, message="an older one", traceback="")

@@ -30,12 +30,11 @@ from tests.support.plans import (
 )
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
 LIST, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
 ALL = ("view_task", "view_queue", "pause_queue", "view_worker", "drain_worker", "view_stacks")
 #: A moment that has just been, on a machine that may be busy.
-NOW = r"(now|\d+ s ago)"
 NASTY = '<script>alert("x")</script>\u202emoc.live'
 
 
@@ -78,11 +77,11 @@ def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     a_minute(2, queue="mail", completed=30, failed=3, wait_histogram={"16": 33})
     a_minute(30, queue="mail", completed=60, wait_histogram={"20": 60})
     body = shown(client.get(LIST))
-    assert re.search("mail ✓ Open 2 4. s 1 1", body)
+    assert "mail ✓ Open 2 40 s 1 1" in body
     [line] = client.get(LIST).context["rows"]
     assert (line.recent.failed, line.hour.failed, line.row.past()[0].runs) == ("3", "3", 93)
     assert (line.recent.latency, line.hour.latency) == ("252 ms", "997 ms")
-    assert line.recent.rate == "6.0" or 5 < float(line.recent.rate) <= 6.6
+    assert line.recent.rate == "6"
     assert len(line.row.servers) == 1
 
 
@@ -197,13 +196,13 @@ def test_a_pause_shows_its_time_and_user(client):
     a_task(queue="mail")
     response = client.post(queue_page("mail", verb="pause"), {"list": "1"}, follow=True)
     assert messages(response) == ["Queue mail is paused: workers will not claim any more tasks from it."]
-    assert re.search(rf"Queue mail has been paused for \d+ s by {client.user.username}", shown(response))
+    assert f"Queue mail has been paused for 0 s by {client.user.username}" in shown(response)
     entry = LogEntry.objects.get()
     assert (entry.user, entry.object_repr, entry.change_message) == (client.user, "mail", "Paused.")
     assert entry.action_time == Queue.objects.get().paused_at
     response = client.post(queue_page("mail", verb="resume"), follow=True)
     assert messages(response) == ["Queue mail was resumed."]
-    assert re.search(rf"Resumed\. {NOW}, {client.user.username}", shown(response))
+    assert f"Resumed. now, {client.user.username}" in shown(response)
 
 
 def test_a_second_click_changes_nothing_and_leaves_no_entry(client):
@@ -234,12 +233,13 @@ def test_resuming_keeps_the_queue_of_an_unconfigured_backend(client):
     assert Queue.objects.get().paused_at is None
 
 
-def test_a_pause_from_elsewhere_has_no_author(client):
+def test_a_pause_from_elsewhere_has_no_author(frozen_clock, client):
     a_task(queue="mail")
     client.post(queue_page("mail", verb="pause"))
+    frozen_clock.advance(60)
     operations.resume("mail")
     operations.pause("mail")
-    assert re.search(r"has been paused for \d+ s: workers", shown(client.get(LIST)))
+    assert "has been paused for 0 s: workers" in shown(client.get(LIST))
 
 
 def test_concurrent_pauses_make_one_change_and_one_log_entry(transactional_db):
@@ -289,19 +289,16 @@ def test_pausing_requires_a_csrf_token(client):
 # Where else a pause is told
 
 
-def test_every_page_shows_the_time_and_user_of_a_pause(client):
+def test_every_page_shows_the_time_and_user_of_a_pause(frozen_clock, client):
     task = a_task(queue="mail", run_at=ago(5))
     client.post(queue_page("mail", verb="pause"))
+    frozen_clock.advance(3)
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
-        assert re.search(rf"paused for \d+ s by {client.user.username}[,:.]", shown(client.get(address))), address
-    assert re.search(
-        rf"1 task is waiting\. Paused \d+ s ago by {client.user.username}", shown(client.get("/admin/dhara/"))
-    )
+        assert re.search(rf"paused for 3 s by {client.user.username}[,:.]", shown(client.get(address))), address
+    assert f"1 task is waiting. Paused 3 s ago by {client.user.username}" in shown(client.get("/admin/dhara/"))
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
-    assert re.search(
-        rf"mail is paused\. None of its tasks is due\. Paused \d+ s ago by {client.user.username}", overview
-    )
+    assert f"mail is paused. None of its tasks is due. Paused 3 s ago by {client.user.username}" in overview
 
 
 def test_the_task_list_and_task_page_show_a_pause(client):
@@ -410,8 +407,8 @@ def test_one_worker_is_drained_once_with_an_entry(client):
     response = client.post(worker_page(worker, "drain"), {"confirmed": "yes"}, follow=True)
     assert messages(response) == ["1 worker asked to drain."]
     body = shown(response)
-    assert re.search(f"Drain {NOW}, no response yet", body)
-    assert re.search(rf"Asked to drain\. {NOW}, {client.user.username}", body)
+    assert "Drain now, no response yet" in body
+    assert f"Asked to drain. now, {client.user.username}" in body
     assert messages(client.post(worker_page(worker, "drain"), {"confirmed": "yes"}, follow=True)) == [
         "0 workers asked to drain, 1 is already draining or no longer running."
     ]

@@ -123,7 +123,7 @@ def test_an_error_in_a_later_chunk_enqueues_nothing(click, settings, monkeypatch
     assert (Task.objects.count(), LogEntry.objects.count()) == (0, 0)
 
 
-def test_duplicates_are_reported_and_are_part_of_the_progress(click, products):
+def test_duplicates_are_reported_and_are_part_of_the_progress(frozen_clock, click, products):
     unique = by_key.using(unique=Unique("product_id"))
     unique.enqueue(products[0].pk)
     response = click(unique)

@@ -126,7 +126,7 @@ def test_an_object_with_very_many_tasks_lists_the_newest(tea, monkeypatch):
     assert follow_link(tea) == ids
 
 
-def test_the_search_follows_the_arguments(tea):
+def test_the_search_follows_the_arguments(frozen_clock, tea):
     other = Product.objects.create(name="Coffee", price=1)
     corrected, replaced = stock.enqueue(tea), feature.enqueue(tea)
     feature.enqueue(other)
@@ -137,6 +137,7 @@ def test_the_search_follows_the_arguments(tea):
     assert follow_link(other) == {corrected.id, replaced.id}
     stock.using(erase=True).enqueue(tea)
     run_all()
+    frozen_clock.advance(1)
     erase_all(sql.on("default"), "default")
     assert follow_link(tea) == {copy}
 

@@ -33,7 +33,7 @@ from tests.support.admin import a_client, second_database, shown  # noqa: F401
 from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
 from tests.support.rows import a_task, ago, ahead
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
 OVERVIEW = "/admin/dhara/"
 
@@ -141,7 +141,7 @@ def test_the_throughput_says_how_many_runs_its_chart_shows(client):
 def test_a_failure_is_not_dated_earlier_than_the_data_shows(client):
     """Of an aggregate of a day ago only the hour is known."""
     a_minute(7, failed=9)
-    assert re.search(r"failed in 9 of 9 runs .*? Began (7|8) min ago", shown(client.get(OVERVIEW, {"range": "7d"})))
+    assert re.search(r"failed in 9 of 9 runs .*? Began 7 min ago", shown(client.get(OVERVIEW, {"range": "7d"})))
 
 
 def test_tasks_and_workers_are_hidden_without_their_view_permissions(afternoon):
@@ -158,7 +158,7 @@ def test_the_tables_show_queues_functions_and_workers(client, afternoon):
     assert re.search(r"reports ❚❚ Paused 14 38 min [\d.]+ 0 0 \d+ ms", seen)
     assert re.search(rf"{CHARGE} \d+ \d+ \(\d+%\) \d+ [\d.]+ ms", seen) or f"{CHARGE} 1" in seen
     assert re.search(r"box6-77 ! Late 0/10 0 0 11 min", seen)
-    assert re.search(r"box7-41 box7:4001 ✓ Alive 3/10 [\d,]+ \d+ \d+ s", seen)
+    assert re.search(r"box7-41 box7:4001 ✓ Alive 3/10 [\d,]+ \d+ 0 s", seen)
 
 
 def test_the_charts_have_their_values_as_a_table(client, afternoon):

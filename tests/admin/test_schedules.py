@@ -54,7 +54,7 @@ def row_of(client, schedule):
 # The list
 
 
-def test_a_schedule_row_shows_its_timing_and_its_next_and_last_runs(client):
+def test_a_schedule_row_shows_its_timing_and_its_next_and_last_runs(frozen_clock, client):
     task = a_task(State.COMPLETED, enqueued_at=ago(7200))
     schedule = a_schedule(last_task_id=task.pk, due_at=ahead(650))
     line = row_of(client, schedule)

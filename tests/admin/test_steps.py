@@ -312,13 +312,13 @@ def test_a_sleeping_task_says_until_when_and_counts_no_attempts(db):
     assert "0/5" not in page + listed
 
 
-def test_a_snooze_extends_a_sleep(db):
+def test_a_snooze_extends_a_sleep(frozen_clock):
     task, client = a_waiting_task("cooling-off", "SLEEP", DAY), a_client("view_task")
     run_at = timezone.now() + timedelta(days=3)
     type(task).objects.update(run_at=run_at)
     until = f"until {timezone.localtime(run_at):%Y-%m-%d %H:%M}"
     assert (until in shown(client.get(page_of(task))), until in shown(client.get(LIST))) == (True, True)
-    assert re.search("ends in (3 d|2 d 23 h)", shown(client.get(page_of(task))))
+    assert "ends in 3 d" in shown(client.get(page_of(task)))
 
 
 def test_steps_waits_and_called_tasks_are_bars_on_one_axis(db):

@@ -118,7 +118,7 @@ def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
         (State.COMPLETED, {"finished_at": ago(90)}, "ended 1 min ago"),
     ],
 )
-def test_the_time_that_matters_depends_on_the_state(client, state, columns, expected):
+def test_the_time_that_matters_depends_on_the_state(frozen_clock, client, state, columns, expected):
     a_task(state, **columns)
     assert expected in shown(client.get(LIST))
 
@@ -449,7 +449,7 @@ def test_view_only_users_see_no_checkboxes_or_actions(db):
         ("delete_finished", State.COMPLETED, "1 task deleted.", "Deleted."),
     ],
 )
-def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(client, verb, state, said, logged):
+def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(frozen_clock, client, verb, state, said, logged):
     a_worker()
     task = a_task(state)
     asked = client.post(LIST, {"action": verb, "_selected_action": [str(task.pk)]})
@@ -751,7 +751,7 @@ def test_an_invalid_search_starts_no_bulk_change(client):
     assert not BulkChange.objects.exists()
 
 
-def test_moving_tasks_to_an_unserved_queue_gives_a_warning(client):
+def test_moving_tasks_to_an_unserved_queue_gives_a_warning(frozen_clock, client):
     """Without names in QUEUES any name is a queue, a misspelled one too."""
     task = put(State.PENDING)
     a_worker(queues=["mail"])

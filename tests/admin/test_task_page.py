@@ -316,7 +316,7 @@ def test_polling_a_running_task_takes_few_queries(client):
 # The stack
 
 
-def test_the_worker_of_a_running_task_is_asked_for_its_stack(client):
+def test_the_worker_of_a_running_task_is_asked_for_its_stack(frozen_clock, client):
     task = a_task(State.RUNNING, lease=7)
     assert "Show stack" in shown(client.get(page_of(task)))
     response = client.post(address("stack", task), follow=True)
@@ -359,7 +359,7 @@ def test_any_answer_from_the_worker_is_shown(client, answer, said):
     assert said in shown(fragment(client, task))
 
 
-def test_a_stack_request_times_out_without_an_answer(client):
+def test_a_stack_request_times_out_without_an_answer(frozen_clock, client):
     task = a_task(State.RUNNING)
     client.post(address("stack", task))
     assert "data-dhara-refresh" in fragment(client, task).content.decode()

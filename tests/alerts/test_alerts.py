@@ -61,7 +61,7 @@ def a_backlog(queue="default"):
 
 
 @pytest.mark.quick
-def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(webhook, smtp, settings):
+def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(frozen_clock, webhook, smtp, settings):
     settings.DHARA |= {"ALERT_EMAILS": "ops@example.com"}
     a_worker()
     task = a_backlog()
@@ -180,7 +180,7 @@ def test_a_refused_message_keeps_the_problems_that_no_later_one_has_told_about(w
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["dead"], ["no_workers"])
 
 
-def test_a_problem_that_only_drops_out_of_sight_does_not_end(webhook):
+def test_a_problem_that_only_drops_out_of_sight_does_not_end(frozen_clock, webhook):
     worker, minute = a_worker(), a_minute(30, failed=5)
     a_backlog(), a_task("DEAD", function="shop.tasks.first")
     check()
@@ -318,7 +318,7 @@ def test_a_check_that_is_too_slow_sends_no_all_clear(webhook, monkeypatch, caplo
     assert "Alerts may be missing" in caplog.text
 
 
-def test_each_database_is_watched_separately(webhook, second_database, monkeypatch):
+def test_each_database_is_watched_separately(frozen_clock, webhook, second_database, monkeypatch):
     Task.objects.using(second_database).bulk_create([a_backlog()])
     Task.objects.all().delete()
     check()
@@ -440,9 +440,10 @@ def test_a_function_that_works_again_is_not_announced_again_when_it_is_idle(webh
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], ["failing"])
 
 
-def test_a_dying_schedule_is_not_resolved_by_the_start_of_its_next_task(webhook):
+def test_a_dying_schedule_is_not_resolved_by_the_start_of_its_next_task(frozen_clock, webhook):
     schedule = a_schedule()
     for state in "DEAD", "DEAD", "COMPLETED":
+        frozen_clock.advance(1)
         task = a_task()
         Slot.objects.create(schedule_id=schedule.id, task_id=task.id, slot=Now(), outcome="STARTED")
         Schedule.objects.update(last_task_id=task.id)
@@ -493,7 +494,7 @@ def pause():
         ("schedule_late", lambda: Schedule.objects.update(next_slot=ahead(60), due_at=ahead(60)), "are on time"),
     ],
 )
-def test_an_all_clear_says_what_has_happened(webhook, kind, change, words):
+def test_an_all_clear_says_what_has_happened(frozen_clock, webhook, kind, change, words):
     PROBLEMS[kind]()
     check()
     change()

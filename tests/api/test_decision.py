@@ -221,7 +221,7 @@ def assert_refused(caller, method, path, body, status, field=None):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_a_token_cannot_enqueue_another_queues_unique_function_in_its_own_queue(mail, is_first):
+def test_a_token_cannot_enqueue_another_queues_unique_function_in_its_own_queue(frozen_clock, mail, is_first):
     if not is_first:
         payout.enqueue(7, 10)
     assert_refused(mail, "POST", "/tasks", PAYOUT, 403, "type")
@@ -235,7 +235,7 @@ def test_a_schedule_of_a_unique_function_of_another_queue_cannot_be_run_by_hand(
     assert_refused(mail, "POST", "/schedules/payout/run", None, 403, "name")
 
 
-def test_a_unique_task_in_another_queue_is_not_replaced(mail, monkeypatch):
+def test_a_unique_task_in_another_queue_is_not_replaced(frozen_clock, mail, monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})
     on("test.due")(remind)
     remind.using(queue_name="billing").enqueue(7, "from the site")
@@ -244,7 +244,7 @@ def test_a_unique_task_in_another_queue_is_not_replaced(mail, monkeypatch):
     assert_refused(mail, "POST", "/events", {"topic": "test.due", "payload": REMIND["payload"]}, 409, "topic")
 
 
-def test_the_payload_of_a_unique_duplicate_is_shown_only_to_readers(api):
+def test_the_payload_of_a_unique_duplicate_is_shown_only_to_readers(frozen_clock, api):
     body = {"type": once.module_path, "payload": {"account": 7}}
     once.enqueue(7, "secret text")
     sender = Api(a_secret("enqueue"))

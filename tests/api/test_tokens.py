@@ -2,6 +2,7 @@
 
 import io
 import re
+from datetime import timedelta
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -26,13 +27,13 @@ def run(*words):
     return out.getvalue(), err.getvalue()
 
 
-def test_the_command_prints_a_token_alone_on_stdout():
+def test_the_command_prints_a_token_alone_on_stdout(frozen_clock):
     out, err = run("create", "ci", "--scopes", "enqueue,read", "--queues", "mail, reports", "--days", "30")
     assert TOKEN.fullmatch(out.strip())
     assert out.strip() not in err
     row = Token.objects.get()
     assert (row.name, row.scopes, row.queues) == ("ci", ["read", "enqueue"], ["mail", "reports"])
-    assert 29 <= (row.expires_at - row.created_at).days <= 30
+    assert row.expires_at - row.created_at == timedelta(days=30)
     assert tokens.find(tokens.Secret(out.strip())) == row
 
 

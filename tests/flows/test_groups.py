@@ -120,7 +120,7 @@ def test_the_handler_of_a_chain_that_succeeds_is_not_needed(either_backend):
     assert (result.wait(30), states(handler)) == ("done", ["CANCELED"])
 
 
-def test_wait_goes_on_if_the_closing_task_tolerates_a_death(either_backend):
+def test_wait_goes_on_if_the_closing_task_tolerates_a_death(frozen_clock, either_backend):
     closing = batch([dies.bind(), works.using(run_after=60).bind()], then=works.bind(), when="ended")
     run()
     with pytest.raises(WaitTimeout):

@@ -55,7 +55,7 @@ def test_functions_with_the_same_limit_name_share_its_slots():
     assert last.waits_for() is None
 
 
-def test_a_task_needs_capacity_under_all_its_limits():
+def test_a_task_needs_capacity_under_all_its_limits(frozen_clock):
     enqueue_many([sync.bind(7), sync.bind(customer="7"), *map(sync.bind, "abcd")])
     assert arguments(taken()) == [[7], ["a"], ["b"]]
 
@@ -119,7 +119,7 @@ def test_a_requeued_task_is_held_and_frees_its_slot(verb):
     assert [str(claim.id) for claim in taken()] == [second.id] != [first.id]
 
 
-def test_tasks_that_cannot_start_do_not_occupy_slots():
+def test_tasks_that_cannot_start_do_not_occupy_slots(frozen_clock):
     pause("shut")
     waiting = [render.using(queue_name="shut"), preview, render.using(run_after=timedelta(seconds=3650))]
     results = enqueue_many(each.bind() for each in waiting * 2)
@@ -330,7 +330,7 @@ def test_a_throttle_blocks_one_key_even_if_the_run_is_rolled_back(commits):
     assert result.waits_for().startswith("api for a is throttled for ")
 
 
-def test_take_shares_a_rates_tokens_with_tasks_and_serves_waiters_in_order():
+def test_take_shares_a_rates_tokens_with_tasks_and_serves_waiters_in_order(frozen_clock):
     [rate] = each_minute.limits
     each_minute.enqueue()
     rate.take()

@@ -235,7 +235,7 @@ def test_with_fifo_a_task_that_commits_late_is_next(sessions):
     assert numbers_run(claimer, 3) == ["late", 4, 5]
 
 
-def test_with_fifo_a_task_whose_insert_was_stalled_is_next():
+def test_with_fifo_a_task_whose_insert_was_stalled_is_next(frozen_clock):
     enqueue_many(ordered.bind(0, number) for number in range(6))
     claimer = a_claimer()
     claimer.scan(here)

@@ -180,12 +180,12 @@ FORMS = {
 
 @pytest.mark.parametrize("function", [refused, arefused], ids=["plain", "async"])
 @pytest.mark.parametrize("form", FORMS)
-def test_throttle_takes_every_form_of_retry_after(function, form, settings):
+def test_throttle_takes_every_form_of_retry_after(frozen_clock, function, form, settings):
     settings.TIME_ZONE = "Asia/Tokyo"
     function.enqueue(FORMS[form](datetime.now(UTC) + timedelta(hours=2)))
     with assert_throttles(API):
         assert run_one().state == "COMPLETED"
-    assert throttled_for() == pytest.approx(2 * HOUR, abs=60)
+    assert throttled_for() == 2 * HOUR
 
 
 def test_a_date_in_the_past_does_not_throttle():

@@ -74,7 +74,7 @@ def test_a_queue_restricted_token_is_refused(db, queues, status):
         assert "limited to some queues" in response.json()["detail"]
 
 
-def test_metrics_use_the_prometheus_text_format(db):
+def test_metrics_use_the_prometheus_text_format(frozen_clock):
     worker_row()
     response = scrape()
     assert (response.status_code, response["Content-Type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
@@ -107,7 +107,7 @@ def look(db):
     return QueueFamilies(checks.get_valid_backends)
 
 
-def test_queues_tasks_and_workers(look):
+def test_queues_tasks_and_workers(frozen_clock, look):
     a_task(queue="email", run_at=ago(100))
     a_task(queue="email", run_at=ago(-100))
     a_task(queue="photos", run_at=ago(5))
@@ -124,12 +124,12 @@ def test_queues_tasks_and_workers(look):
     ]
     assert found["dhara_queue_tasks", "default", "email", "ready"] == 1
     assert found["dhara_queue_tasks", "default", "email", "scheduled"] == 1
-    assert 100 <= found["dhara_queue_oldest_ready_seconds", "default", "email"] < 110
+    assert found["dhara_queue_oldest_ready_seconds", "default", "email"] == 100
     assert (found["dhara_queue_paused", "default", "email"], found["dhara_queue_paused", "default", "photos"]) == (0, 1)
     assert (found["dhara_slots", "default", "all"], found["dhara_slots", "default", "busy"]) == (3, 1)
 
 
-def test_schedules_by_status(look):
+def test_schedules_by_status(frozen_clock, look):
     for name, columns in {
         "late": {"due_at": ago(100)},
         "later": {"due_at": ago(200), "skipped": 2},
@@ -141,7 +141,7 @@ def test_schedules_by_status(look):
     found = told(look)
     statuses = {key[2]: value for key, value in found.items() if key[0] == "dhara_schedules"}
     assert statuses == {"active": 1, "late": 2, "paused": 1, "ended": 1}
-    assert 200 <= found["dhara_schedule_late_seconds", "default"] < 210
+    assert found["dhara_schedule_late_seconds", "default"] == 200
     assert found["dhara_schedule_skipped_slots", "default"] == 4
 
 

@@ -23,7 +23,7 @@ def scraped():
     return {sample.labels["kind"]: sample.value for sample in families["dhara_tasks_waiting"]}
 
 
-def test_waiting_tasks_are_counted_once_by_the_kind_of_their_wait(db):
+def test_waiting_tasks_are_counted_once_by_the_kind_of_their_wait(frozen_clock):
     a_step(a_waiting_task(), "removed", "CALL", "OPEN", age=500)
     a_waiting_task(state="HELD", line="pdf\n")
     a_waiting_task(kind="SLEEP", timeout=600)

@@ -12,7 +12,6 @@ from uuid import UUID, uuid4
 import pytest
 from django.db import connections, transaction
 from django.db.models import Prefetch
-from django.utils import timezone
 
 from django_dhara import Cancel, cancel, on, revive, run_now, send, task
 from django_dhara.access.corrections import read_corrections
@@ -542,14 +541,14 @@ def test_a_wait_begins_again_once_its_new_time_is_accepted(wait):
 
 
 @pytest.mark.parametrize("wait", [*WAITS, "of an earlier release"])
-def test_a_wait_whose_time_is_the_same_keeps_its_deadline(wait, monkeypatch):
+def test_a_wait_whose_time_is_the_same_keeps_its_deadline(frozen_clock, wait):
     scripted.func.body = lambda context, value: WAITS.get(wait, WAITS["length"])(context, 1)
     result = scripted.enqueue(1)
     run_all(), cancel(result), revive(result, arguments={"value": 5})
     if wait not in WAITS:
         Step.objects.update(types=None)
-    deadline, later = Step.objects.get().deadline, timezone.now() + timedelta(minutes=10)
-    monkeypatch.setattr(timezone, "now", lambda: later)
+    deadline = Step.objects.get().deadline
+    frozen_clock.advance(600)
     run_one(), run_now(result)
     scripted.func.body = WAITS.get(wait, WAITS["length"])  # a later deploy may change the time
     run_one(), result.refresh()

@@ -42,7 +42,7 @@ def a_worker(**columns):
         ({"heartbeat_at": ago(9000), "stopped_at": ago(9000)}, Status.STOPPED),
     ],
 )
-def test_worker_status_follows_from_the_worker_row(db, columns, status):
+def test_worker_status_follows_from_the_worker_row(frozen_clock, columns, status):
     a_worker(**columns)
     assert fleet.workers("default").get().status == status
     # The overview uses the same rule.
@@ -62,7 +62,7 @@ def test_dead_workers_and_unanswered_commands_are_pruned_after_a_day(execute):
 # Commands to workers
 
 
-def test_a_worker_is_asked_once_until_it_answers(db):
+def test_a_worker_is_asked_once_until_it_answers(frozen_clock):
     worker, gone = a_worker(), a_worker(stopped_at=ago(1))
     assert fleet.send_command("default", Command.Verb.DRAIN, [worker.pk, gone.pk, uuid4()]) == [worker]
     assert fleet.send_command("default", Command.Verb.DRAIN, [worker.pk]) == []

@@ -34,7 +34,7 @@ ENTERED, LEFT = "\x1b[?1049h", "\x1b[?1049l"
 
 
 @pytest.fixture
-def afternoon(db):
+def afternoon(frozen_clock):
     an_afternoon()
     a_crew()
 
@@ -93,7 +93,7 @@ def test_an_unreachable_database_prints_one_line_and_exits_with_1(database):
     assert done.stderr.startswith("CommandError: DATABASES['default'] cannot be reached: ")
 
 
-def test_unusual_names_keep_the_columns_aligned(db, told):
+def test_unusual_names_keep_the_columns_aligned(frozen_clock, told):
     for name in ("テスト.漢字.関数", "shop." + "x" * 200, "a\x1b[31mb\u202ec", "e\u0301" * 5):
         a_minute(0, queue=name, function=name, completed=1)
         a_task(queue=name, run_at=ago(100))

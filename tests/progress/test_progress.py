@@ -170,14 +170,14 @@ def test_a_task_waits_exactly_as_long_as_its_transaction_is_open(transactional_d
     assert seen(url)[0] == "unknown"
 
 
-def test_a_missing_task_waits_only_while_its_id_is_new(transactional_db, monkeypatch):
+def test_a_missing_task_waits_only_while_its_id_is_new(frozen_clock, transactional_db):
     url = progress_url(new_id())
     assert [seen(each)[0] for each in (url, progress_url(uuid4()), progress_url("no id"))] == [
         "waiting",
         "unknown",
         "unknown",
     ]
-    monkeypatch.setattr(links, "time", lambda: time() + links.COMMIT_SECONDS + 1)
+    frozen_clock.advance(links.COMMIT_SECONDS + 1)
     assert seen(url)[0] == "unknown"
 
 

@@ -259,7 +259,7 @@ def once(a):
     return a
 
 
-def test_a_slot_is_skipped_while_an_equal_unique_task_is_waiting(hourly):
+def test_a_slot_is_skipped_while_an_equal_unique_task_is_waiting(frozen_clock, hourly):
     waiting = once.enqueue(1)
     at = hourly(once.bind(1)).next_slot
     assert run(at) == []

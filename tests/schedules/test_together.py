@@ -92,7 +92,7 @@ def test_a_slot_stays_due_while_an_open_transaction_enqueues_its_unique_task(ses
 
 
 @pytest.mark.parametrize(("started_ago", "tasks"), [(1, 1), (20, 2)], ids=["since the slot", "before the slot"])
-def test_a_slot_adds_no_task_if_an_equal_one_has_started_since_it_was_due(db, started_ago, tasks):
+def test_a_slot_adds_no_task_if_an_equal_one_has_started_since_it_was_due(frozen_clock, started_ago, tasks):
     hourly(index.bind(7))
     make_due(10)
     index.enqueue(7)
@@ -111,7 +111,7 @@ def test_a_schedule_that_may_not_start_does_not_use_up_the_key_of_another(db):
     assert len(tick.tick(here, "default", backend_of(add).settings, at, busy_first)) == 1
 
 
-def test_a_slot_that_finds_its_task_waiting_keeps_it_from_expiring(db):
+def test_a_slot_that_finds_its_task_waiting_keeps_it_from_expiring(frozen_clock):
     index.using(expires=MINUTE).enqueue(7)
     assert take(hourly(index.bind(7)).next_slot) == []
     assert Task.objects.get().expires_at is None
@@ -186,15 +186,15 @@ def test_a_worker_pauses_while_an_open_transaction_has_changed_a_due_schedule(se
     assert Task.objects.get().payload["args"] == [2]
 
 
-def test_a_schedule_that_cannot_start_is_reported_as_late(db, admin_client):
+def test_a_schedule_that_cannot_start_is_reported_as_late(frozen_clock, admin_client):
     schedule = hourly(add.bind(1))
     Schedule.objects.update(cron="0 * * * *", every_seconds=None, time_zone="Nowhere")
     make_due(600)
     now, _ = tick.next_due_time(here, "default")
     assert take(now) == []
-    assert 9 * MINUTE < schedules.get("hourly").due_at - now < 11 * MINUTE
+    assert schedules.get("hourly").due_at - now == 10 * MINUTE
     counts, [trouble] = statistics.count_schedules(here, "default"), statistics.find_schedule_problems(here, "default")
-    assert (counts.active, counts.late, round(counts.late_seconds / 60)) == (0, 1, 10)
+    assert (counts.active, counts.late, counts.late_seconds) == (0, 1, 600)
     assert (trouble.reason, statistics.diagnose_late_schedule(trouble, {"default"})) == ("late", "failed")
     assert statistics.next_slots(here, "default") == []
     page = admin_client.get(reverse("admin:dhara_schedule_change", args=[schedule.pk]))

@@ -439,12 +439,12 @@ def test_repeated_wildcards_are_collapsed(db):
     assert ".*.*" not in str(captured.captured_queries)
 
 
-def test_a_windowed_search_reports_how_far_it_scanned(db, monkeypatch):
+def test_a_windowed_search_reports_how_far_it_scanned(frozen_clock, monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (2,))
     tasks = [put(seconds_ago=100 - n) for n in range(4)]
     page = search.page("default", parse("queue:nothing"))
     assert (page.ids, page.looked.complete, page.looked.rows) == ([], False, 2)
-    assert abs(page.looked.until - timezone.now() + timedelta(seconds=98)) < timedelta(seconds=5)
+    assert page.looked.until == frozen_clock.now - timedelta(seconds=98)
     assert page.older == f"older~{tasks[2].id}"
     rest = search.page("default", parse("queue:nothing"), cursor=page.older)
     assert rest.looked.complete is False

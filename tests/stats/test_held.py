@@ -6,7 +6,7 @@ from django_dhara import stats
 from django_dhara.stats import current
 from tests.support.rows import a_task
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
 
 def test_held_tasks_are_counted_by_what_they_wait_for(db, monkeypatch):

@@ -23,7 +23,7 @@ from tests.support.limits import here, taken
 from tests.support.rows import ago, ahead
 from tests.support.worker_rows import worker_row
 
-pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("frozen_clock")]
 
 
 def told():
@@ -118,11 +118,12 @@ def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("what", "free"), [(f"--function {call.module_path}", 0), ("--limit api", 0), ("--limit api --key 7", 1)]
 )
-def test_commands_pause_and_resume_functions_limits_and_keys(what, free, capsys):
+def test_commands_pause_and_resume_functions_limits_and_keys(frozen_clock, what, free, capsys):
     enqueue_many([call.bind(7), call.bind(8)])
     call_command("dhara_pause", *what.split(), "--reason=down", "--until=1h30m")
     row = Override.objects.get()
     assert (row.reason, row.paused_until - row.paused_at, len(taken())) == ("down", timedelta(minutes=90), free)
+    frozen_clock.advance(1)
     for command, said in (("pause", "already paused"), ("resume", "was resumed"), ("resume", "was not paused")):
         call_command(f"dhara_{command}", *what.split())
         assert said in capsys.readouterr().out

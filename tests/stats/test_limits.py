@@ -13,7 +13,7 @@ from tests.app.limited import API, LEDGER, PDF, book, call, preview, refund, ren
 from tests.support.limits import here, taken
 from tests.support.rows import ago, ahead
 
-pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("frozen_clock")]
 
 
 def seen(name):

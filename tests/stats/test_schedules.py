@@ -15,7 +15,7 @@ from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
 
 def a_run(schedule, slot, state):

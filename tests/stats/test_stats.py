@@ -23,7 +23,7 @@ from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.usefixtures("frozen_clock")]
 
 
 @pytest.mark.quick
@@ -284,7 +284,7 @@ def test_a_range_is_read_by_point_queue_function_and_worker(execute):
     assert {id_: tally.completed for id_, tally in found.workers.items()} == {worker: 15}
     assert [point.tally.completed for point in found.points if point.tally.completed] == [8, 6, 1]
     assert len(found.points) == 61
-    assert 3600 <= found.seconds < 3660
+    assert found.seconds == 3630
     assert upper_bound(19) < found.total.run_time(0.5) <= upper_bound(20)
     assert sum(found.total.wait.values()) == 4
     assert found.functions["g"].failing_since == server_minute(59)
@@ -405,8 +405,8 @@ def test_waiting_tasks_are_reported_by_queue(db):
     assert list(found) == ["empty", "later", "mail"]
     assert found["mail"][2:6] == (2, 2, 1, False)
     now = stats.overview("default", None, stats.RANGES["5m"]).now
-    assert 89 < (now - found["mail"].ready_since).total_seconds() < 100
-    assert 80 < (found["mail"].next_retry - now).total_seconds() <= 90
+    assert (now - found["mail"].ready_since).total_seconds() == 90
+    assert (found["mail"].next_retry - now).total_seconds() == 90
     assert (found["later"].ready, found["later"].scheduled, found["later"].ready_since) == (0, 1, None)
     assert (found["empty"].ready, bool(found["empty"].paused_at)) == (0, True)
     assert {each.queue for each in stats.waiting("default", None)} == {"empty", "later", "mail", "theirs"}
@@ -507,16 +507,13 @@ def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
     assert items[-1].sentence == "1 more queue needs attention."
 
 
-def test_an_old_snapshot_is_reported_with_its_session(commits, sessions, monkeypatch):
+def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, sessions):
     [session] = sessions(1)
-    monkeypatch.setattr(
-        "django_dhara.stats.current._SNAPSHOT_HOLDERS",
-        present._SNAPSHOT_HOLDERS.replace("'300 seconds'", "'0 seconds'"),
-    )
     assert stats.find_snapshot_holders("default") == []
     session.connection.execute("SET application_name = 'a report'")
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-    session.connection.execute("SELECT count(*) FROM dhara_task")
+    [[started_at]] = session.connection.execute("SELECT pg_catalog.now()")
+    frozen_clock.move_to(started_at + timedelta(seconds=stats.HELD_SECONDS + 1))
     [holder] = stats.find_snapshot_holders("default")
     assert holder[:4] == ("session", "a report", holder.user, session.pid)
     [item] = stats.overview("default", None, stats.RANGES["5m"]).attention

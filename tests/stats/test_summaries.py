@@ -6,27 +6,24 @@ from itertools import pairwise
 import pytest
 from django.db import connection
 from django.db.models import F
-from django.utils import timezone
 
 from django_dhara import stats
 from django_dhara.database import sql
 from django_dhara.maintenance.pruner import summarize
 from django_dhara.models import Minute, Quarter, Summary
 from tests.support.minutes import a_minute
-from tests.support.polling import until
 
-pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("frozen_clock")]
 
 
 @pytest.fixture
-def _week():
+def _week(frozen_clock):
     for number, minutes in enumerate([*range(0, 200, 7), *range(200, 9 * 24 * 60, 97)]):
         counts = {"completed": number, "failed": number % 3, "run_seconds": number / 4}
         histograms = {"run_histogram": {str(number % 9): number}, "wait_histogram": {"3": 1}}
         a_minute(minutes, function=f"f{number % 4}", backend=f"b{number % 3}", **counts, **histograms)
     while stats.roll_up(sql.on("default")):
         pass
-    until(lambda: timezone.now().second < 50)  # two reads differ if a new minute begins between them
 
 
 def summarize_all():

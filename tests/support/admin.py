@@ -82,7 +82,8 @@ def second_database(transactional_db, settings):
         for table in connection.introspection.table_names():
             if table.startswith("dhara_"):
                 cursor.execute(f"CREATE TABLE second.{table} (LIKE public.{table} INCLUDING ALL)")
-    options = {**connection.settings_dict.get("OPTIONS", {}), "options": "-c search_path=second"}
+    path = "second,frozen,pg_catalog"  # the schema `frozen` exists only with `frozen_clock`
+    options = {**connection.settings_dict.get("OPTIONS", {}), "options": f"-c search_path={path}"}
     far = type(connections["default"])({**connection.settings_dict, "OPTIONS": options}, "queue")
     # Connect before registering the alias, because tests may not connect to an alias that they have not declared.
     far.ensure_connection()

@@ -50,7 +50,8 @@ def shards(shard_schemas, transactional_db, settings, django_db_blocker):
     where = processes.test_database()
     server = {"NAME": where["dbname"], **{key.upper(): where[key] for key in where.keys() & _CONNECTION_KEYS}}
     for alias in ("db_eu", "db_us"):
-        own = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"options": f"-c search_path={alias},public"}}
+        path = f"{alias},public,frozen,pg_catalog"  # the schema `frozen` exists only with `frozen_clock`
+        own = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"options": f"-c search_path={path}"}}
         connections.settings[alias] = connections.settings["default"] | server | own
     settings.TASKS = sharded_tasks()
     # Without `unblock()`, Django's tests would refuse to connect to these aliases.

@@ -720,10 +720,10 @@ def test_a_task_that_calls_itself_retries_with_the_arguments_of_the_inner_call(a
     assert (result.state, mailed) == ("SUCCESS", [1, 2, 3])
 
 
-def test_a_retry_prefers_its_countdown_to_its_eta(app):
+def test_a_retry_prefers_its_countdown_to_its_eta(frozen_clock, app):
     app.task(bind=True)(lambda self: self.retry(countdown=60, eta=datetime.now(UTC) + timedelta(days=1))).delay()
     run_one()
-    assert 50 < (Row.objects.get().run_at - datetime.now(UTC)).total_seconds() < 70
+    assert Row.objects.get().run_at - frozen_clock.now == timedelta(seconds=60)
 
 
 def test_the_default_priority_comes_before_a_route_but_only_for_known_tasks(app, echo):
