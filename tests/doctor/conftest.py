@@ -10,6 +10,7 @@ import pytest
 from django_dhara import doctor
 from django_dhara.backend import DharaBackend
 from tests.support.doctor import an_alias
+from tests.support.frozen_clock import FrozenClock
 from tests.support.processes import Crew, Database, url_of
 from tests.support.servers import an_own_server, database, pair, pooler
 
@@ -97,6 +98,13 @@ def patient(hospital):
     patient.database.close()
     server.rows(f"DROP DATABASE {name} WITH (FORCE)")
     server.close()
+
+
+@pytest.fixture
+def frozen_patient(patient):
+    """Stop the clocks of the patient's database and of this process."""
+    with FrozenClock(patient.does).installed():
+        yield
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ def waits(patient):
     return make
 
 
-def test_reports_ready_tasks_without_a_live_worker(patient, waits):
+def test_reports_ready_tasks_without_a_live_worker(patient, frozen_patient, waits):
     waits()
     finding = patient.has("dhara.D070")
     assert finding.what == "the oldest ready task has waited for 60 min"
@@ -28,7 +28,7 @@ def test_reports_ready_tasks_without_a_live_worker(patient, waits):
     assert finding.backend == "default"
 
 
-def test_finds_a_live_worker_among_1500_killed_ones(patient, worker, waits):
+def test_finds_a_live_worker_among_1500_killed_ones(patient, frozen_patient, worker, waits):
     waits()
     worker(name="zeta")
     patient.does(
@@ -41,7 +41,7 @@ def test_finds_a_live_worker_among_1500_killed_ones(patient, worker, waits):
     assert late.what.startswith("1500 workers in the last hour (killed)")
 
 
-def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
+def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, frozen_patient, worker):
     worker(exclude_queues='["zeta"]')
     patient.does(
         "INSERT INTO dhara_task (id, backend, queue, function, payload, run_at) SELECT gen_random_uuid(), 'default', "
@@ -53,7 +53,7 @@ def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
     assert patient.has("dhara.D081").what.startswith("zeta (")
 
 
-def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, worker):
+def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, frozen_patient, worker):
     worker()
     for backend, days, number in (("archive", 300, 1100), ("default", 200, 1)):
         patient.does(
@@ -72,7 +72,7 @@ def test_reports_a_killed_worker(patient, crew):
     assert "1 worker in the last hour (unlucky), most recently " in patient.has("dhara.D071").what
 
 
-def test_reports_child_processes_that_do_not_start(patient, worker):
+def test_reports_child_processes_that_do_not_start(patient, frozen_patient, worker):
     worker(name="works")
     assert patient.is_well()
     worker(name="hangs", concurrency=0)
@@ -81,7 +81,7 @@ def test_reports_child_processes_that_do_not_start(patient, worker):
     assert finding.do.startswith("Read the worker's log on here. ")
 
 
-def test_reports_mixed_worker_versions_long_after_a_deploy(patient, worker):
+def test_reports_mixed_worker_versions_long_after_a_deploy(patient, frozen_patient, worker):
     patient.options["ASYNC_CONNECTIONS"] = 10  # three workers could otherwise use up the connections
     worker(name="old", version="0.0.9", age=90_000)
     worker(name="new", age=60)
@@ -92,7 +92,7 @@ def test_reports_mixed_worker_versions_long_after_a_deploy(patient, worker):
     assert finding.do == "Replace the older workers: old."
 
 
-def test_reports_a_worker_that_is_older_than_the_defaults(patient, worker, settings):
+def test_reports_a_worker_that_is_older_than_the_defaults(patient, frozen_patient, worker, settings):
     patient.options["ASYNC_CONNECTIONS"] = 10
     worker(name="old", version="1.0.0", age=60)
     worker(name="new", version="1.1.0.dev0", age=60)
@@ -103,13 +103,13 @@ def test_reports_a_worker_that_is_older_than_the_defaults(patient, worker, setti
     assert finding.do.startswith("Stop or upgrade the older workers: old. ")
 
 
-def test_versions_are_compared_as_numbers(patient, worker):
+def test_versions_are_compared_as_numbers(patient, frozen_patient, worker):
     worker(name="old", version="0.9.0", age=90_000)
     worker(name="new", version="0.10.0", age=7200)
     assert patient.has("dhara.D072").do == "Replace the older workers: old."
 
 
-def test_reports_a_heartbeat_in_the_future(patient, worker):
+def test_reports_a_heartbeat_in_the_future(patient, frozen_patient, worker):
     worker(silent=-600)
     assert patient.has("dhara.D073").what == "a worker's last heartbeat is 10 min in the future"
 
@@ -132,7 +132,7 @@ def test_reports_interrupted_runs(patient):
     assert "currently 60" in finding.do
 
 
-def test_reports_tasks_with_unknown_functions(patient, worker):
+def test_reports_tasks_with_unknown_functions(patient, frozen_patient, worker):
     worker()
     patient.database.add("count", 1)
     patient.database.add("x", function="shop.tasks.gone", queue="mail", priority=5)
@@ -142,7 +142,7 @@ def test_reports_tasks_with_unknown_functions(patient, worker):
     assert "aliases=" in finding.do
 
 
-def test_reports_a_queue_without_a_worker(patient, worker, waits):
+def test_reports_a_queue_without_a_worker(patient, frozen_patient, worker, waits):
     worker(queues='["mail"]')
     worker(exclude_queues='["reports"]')
     waits(queue="reports")
@@ -153,7 +153,7 @@ def test_reports_a_queue_without_a_worker(patient, worker, waits):
     assert [finding.id for finding in patient.findings()] == ["dhara.D083"]
 
 
-def test_a_draining_worker_does_not_count_as_serving_a_queue(patient, worker, waits):
+def test_a_draining_worker_does_not_count_as_serving_a_queue(patient, frozen_patient, worker, waits):
     waits(queue="mail")
     worker(name="leaving", draining_at="now")
     assert patient.has("dhara.D081").what == "mail (its oldest ready task has waited for 60 min)"
@@ -161,7 +161,7 @@ def test_a_draining_worker_does_not_count_as_serving_a_queue(patient, worker, wa
     assert patient.has("dhara.D083").what.startswith("the oldest ready task of mail has waited")
 
 
-def test_reports_a_paused_queue_with_ready_tasks(patient, worker, waits):
+def test_reports_a_paused_queue_with_ready_tasks(patient, frozen_patient, worker, waits):
     worker()
     waits(queue="mail")
     patient.does(
@@ -172,14 +172,14 @@ def test_reports_a_paused_queue_with_ready_tasks(patient, worker, waits):
     assert finding.do == "django_dhara.resume('mail', backend='default')"
 
 
-def test_reports_a_queue_that_falls_behind(patient, worker, waits):
+def test_reports_a_queue_that_falls_behind(patient, frozen_patient, worker, waits):
     worker()
     waits(queue="mail", priority=-5)
     patient.database.add("count", 1, queue="mail", priority=5)
     assert "the oldest ready task of mail has waited for 60 min" in patient.has("dhara.D083").what
 
 
-def test_reports_suspect_tasks(patient, worker):
+def test_reports_suspect_tasks(patient, frozen_patient, worker):
     worker()
     patient.database.add("count", 1, lost=1)
     patient.database.add("nap", "a", 1, lost=1, metadata='{"dhara.options": {"cleared_losses": 1}}')

@@ -5,7 +5,7 @@ import pytest
 from tests.app.limited import render
 from tests.support.doctor import worker
 
-pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql, pytest.mark.usefixtures("frozen_patient")]
 
 __all__ = ["worker"]
 

@@ -11,7 +11,7 @@ from django_dhara.tasks.backends import backend_of
 from tests.app.tasks import add
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql, pytest.mark.usefixtures("frozen_clock")]
 
 LEVELS = {"harm": doctor.Severity.ERROR, "warning": doctor.Severity.WARNING}
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.doctor import worker
 
-pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql, pytest.mark.usefixtures("frozen_patient")]
 
 __all__ = ["worker"]
 

@@ -6,7 +6,6 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from django.db import connection
 from django.db.models.functions import Now, TruncMinute
 
 from django_dhara import doctor, pause, stats
@@ -16,7 +15,7 @@ from django_dhara.limits.rules import declare, limits_in_code
 from django_dhara.metrics.queue import Scrape
 from django_dhara.models import Minute, Task
 from django_dhara.operate import fleet
-from django_dhara.stats import current, held_problems, rules, schedules
+from django_dhara.stats import held_problems, rules, schedules
 from django_dhara.tasks.backends import backend_of
 from tests.app.limited import render
 from tests.app.tasks import add
@@ -29,19 +28,10 @@ pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 execute = sql.on("default")
 
 
-def set_clock(time):
-    definition = f"RETURNS timestamptz STABLE RETURN timestamptz '{time}'"
-    execute(f"CREATE OR REPLACE FUNCTION stopped.statement_timestamp() {definition}", {})
-
-
 @pytest.fixture(params=[-1, 1], ids=["below", "above"])
-def offset(request, commits):
-    """The distance from the threshold. The database's clock is stopped, so that a slow test does not cross it."""
-    alter, path = f'ALTER DATABASE "{connection.settings_dict["NAME"]}"', "search_path = public, stopped, pg_catalog"
-    execute(f"CREATE SCHEMA stopped; {alter} SET {path}; SET {path}", {})
-    set_clock(current.read_time(execute))
-    yield request.param
-    execute(f"DROP SCHEMA stopped CASCADE; {alter} RESET search_path; RESET search_path", {})
+def offset(frozen_clock, request, commits):
+    """The distance from the threshold. The clock is frozen, so that a slow test does not cross it."""
+    return request.param
 
 
 def doctor_finds(id_):
@@ -142,11 +132,11 @@ def test_a_function_is_failing(offset, outcome):
     assert doctor_finds("D088") == overview_shows("failing") == (offset > 0)
 
 
-def test_a_snapshot_is_old(offset, sessions):
+def test_a_snapshot_is_old(frozen_clock, offset, sessions):
     [session] = sessions(1)
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-    [[started_at]] = session.connection.execute("SELECT now()")
-    set_clock(started_at + timedelta(seconds=stats.HELD_SECONDS + offset))
+    [[started_at]] = session.connection.execute("SELECT pg_catalog.now()")
+    frozen_clock.move_to(started_at + timedelta(seconds=stats.HELD_SECONDS + offset))
     assert doctor_finds("D060") == overview_shows("snapshot") == (offset > 0)
     assert gauge("dhara_oldest_snapshot_seconds") == stats.HELD_SECONDS + offset
 

@@ -1,6 +1,6 @@
 import pytest
 
-pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
+pytestmark = [pytest.mark.thorough, pytest.mark.postgresql, pytest.mark.usefixtures("frozen_patient")]
 """The doctor's checks of durable tasks."""
 
 
