@@ -22,8 +22,9 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
 pytest.register_assert_rewrite("tests.support", "tests.defaults.rows")
-pytest_plugins = ["tests.support.second_tries", "tests.support.tiers"]
+pytest_plugins = ["tests.support.diagnosis", "tests.support.skips", "tests.support.tiers"]
 
+from tests.support import processes  # noqa: E402
 from tests.support.effort import examples  # noqa: E402
 from tests.support.frozen_clock import FrozenClock  # noqa: E402
 from tests.support.sessions import Caller, Session  # noqa: E402
@@ -39,13 +40,6 @@ sys.dont_write_bytecode = False
 
 #: Measuring coverage makes a process start more slowly. These tests start many, which add little coverage.
 UNMEASURED_PROCESSES = ("tests/contrib/", "tests/localdb/", "tests/moving/", "tests/repository/", "tests/upgrades/")
-#: Saving the measurements of three processes can take longer than this test waits for their exit.
-UNMEASURED_PROCESSES += ("tests/processes/test_children_faults.py::test_an_idle_worker_with_children_stops_at_once",)
-#: Measuring adds about a second to the start of each child. These tests wait for one child after another.
-UNMEASURED_PROCESSES += (
-    "tests/processes/test_children.py::test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot",
-    "tests/processes/test_children.py::test_the_worker_exits_with_a_reason_if_children_cannot_start",
-)
 
 
 def pytest_collection():
@@ -118,6 +112,12 @@ def _some_processes_are_not_measured(request, monkeypatch):
     if request.node.nodeid.startswith(UNMEASURED_PROCESSES):
         monkeypatch.delenv("COVERAGE_PROCESS_START", raising=False)
         monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
+
+
+@pytest.fixture(autouse=True)
+def _lease_of_workers(request, monkeypatch):
+    if marker := request.node.get_closest_marker("lease"):
+        monkeypatch.setitem(processes.DEFAULTS, "DHARA_LEASE_SECONDS", *marker.args)
 
 
 @pytest.fixture

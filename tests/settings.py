@@ -1,6 +1,7 @@
 """Settings of the tests: the example project's apps and ours, on a PostgreSQL cluster of their own."""
 
 import decimal
+import faulthandler
 import json
 import os
 import signal
@@ -23,7 +24,7 @@ DATABASES["default"]["CONN_MAX_AGE"] = 0
 if "DATABASE_URL" not in os.environ:
     # Two test runs on one machine share the private server, but not their tables.
     DATABASES["default"]["TEST"] = {"NAME": f"test_dhara_{os.getpid()}"}
-TASKS["default"]["OPTIONS"] = {"LEASE_SECONDS": 2.0, "SWEEP_SECONDS": 0.3, "POLL_SECONDS": 0.2}
+TASKS["default"]["OPTIONS"] = {"SWEEP_SECONDS": 0.3, "POLL_SECONDS": 0.2}
 # Most tests are programs that must keep working without the new defaults. tests/defaults compares both sets.
 DHARA = {"DEFAULTS": version} if (version := os.environ.get("DHARA_TEST_DEFAULTS")) else {}
 DHARA |= json.loads(os.environ.get("DHARA_TEST_SETTINGS", "{}"))
@@ -54,6 +55,8 @@ if "COVERAGE_PROCESS_START" in os.environ and hasattr(signal, "SIGXCPU"):  # the
     from tests.coverage_saves import protect_saves
 
     protect_saves()
+if "TEST_STACKS" in os.environ and hasattr(signal, "SIGWINCH"):  # see support/diagnosis.py
+    faulthandler.register(signal.SIGWINCH, file=2)
 if "MUTANT_SURVEY" in os.environ:
     from tests.mutants.survey import watch
 

@@ -20,7 +20,7 @@ from django_dhara.health.checks import WorkerFilter
 from tests.support.rows import a_task
 from tests.support.worker_rows import worker_row
 
-pytestmark = [pytest.mark.versions, pytest.mark.usefixtures("frozen_clock")]
+pytestmark = [pytest.mark.oldest, pytest.mark.usefixtures("frozen_clock")]
 
 urlpatterns = [path("dhara/", include("django_dhara.probes"))]
 TOKEN = "a-secret-of-the-operators"

@@ -11,7 +11,7 @@ from django_dhara.tasks import registry
 
 PAYLOAD = '{"args": [48213], "kwargs": {"card": "4111 1111", "n": 1.50}}'
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def without_cards(function, payload):

@@ -16,7 +16,7 @@ from tests.app.by_hand import refund, ship, variadic
 from tests.support.admin import LIST, a_client, a_worker, group_of, page_of, shown
 from tests.support.rows import a_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ def test_every_script_and_style_tag_in_templates_has_the_nonce_tag(template):
         assert "{% dhara_nonce %}" in tag
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="Django's admin has nonces since 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="needs Django 6.1 or later")
 @pytest.mark.parametrize(
     "page",
     [

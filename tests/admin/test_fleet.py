@@ -54,7 +54,7 @@ def worker_page(worker, verb="change"):
 # The list of queues
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_list_has_every_queue_that_is_known_from_anywhere(client, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["configured"]}}
     a_task(queue="waiting")
@@ -67,7 +67,7 @@ def test_the_list_has_every_queue_that_is_known_from_anywhere(client, settings):
     assert names == ["configured", "paused once", "running", "served", "suspected", "waiting"]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     a_worker(queues=["mail"])
     for seconds in (40, 20):
@@ -152,7 +152,7 @@ def test_numbers_lead_to_their_tasks_for_those_who_may_see_them(client):
 # The page of a queue
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_queue_page_shows_workers_counts_functions_and_charts(client):
     an_afternoon()
     a_crew()
@@ -191,7 +191,7 @@ def test_any_name_has_a_page_a_pause_and_a_resume(client, queue):
 # Pause and resume
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_pause_shows_its_time_and_user(client):
     a_task(queue="mail")
     response = client.post(queue_page("mail", verb="pause"), {"list": "1"}, follow=True)
@@ -318,7 +318,7 @@ def test_the_task_list_and_task_page_show_a_pause(client):
 # Workers
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_worker_list_shows_slots_memory_and_runs(client):
     worker = a_worker(memory_bytes=210_000_000, concurrency=2)
     for _ in range(3):
@@ -397,7 +397,7 @@ def test_overview_links_list_exactly_the_workers_that_it_mentions(client):
     assert "2 workers are lost" in seen
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_one_worker_is_drained_once_with_an_entry(client):
     worker = a_worker()
     asked = client.post(worker_page(worker, "drain"))
@@ -573,7 +573,7 @@ def test_many_queues_and_workers_cost_no_query_each(client):
 # Charts
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_sparkline_keeps_small_values_visible():
     drawn = sparkline.draw_sparkline([(1000, 0), (1, 1), (0, 0)], "runs")
     assert drawn.count("dhara-up") == 2

@@ -49,7 +49,7 @@ def afternoon(db):
     a_crew()
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afternoon):
     response = client.get(OVERVIEW)
     seen = shown(response)
@@ -91,7 +91,7 @@ def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
     assert "/admin/dhara/task/dead/?function=shop.charge" in client.get(OVERVIEW).content.decode()
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_every_range_has_charts_and_an_invalid_one_falls_back_to_an_hour(client, afternoon):
     a_minute(20 * 60, completed=1), a_minute(6 * 24 * 60, completed=1)
     for key in (*stats.RANGES, "", "1 year"):

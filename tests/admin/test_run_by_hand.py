@@ -23,7 +23,7 @@ from tests.app.typed import Color, Level, Line, untyped
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
 from tests.support.rows import a_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 RUN = f"{LIST}run/"
 KEY = uuid4()

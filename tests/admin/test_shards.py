@@ -19,6 +19,7 @@ from tests.app import sharded
 from tests.app.models import Note
 from tests.app.sharded import work
 from tests.support.admin import LIST, a_client, messages, shown
+from tests.support.polling import TIMEOUT
 from tests.support.shards import shard_schemas, shards, stored, take_down  # noqa: F401
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shards")]
@@ -81,7 +82,7 @@ def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
     def freeze_eu(database, *arguments):
         if database == "db_eu":
             asked.append(database)
-            thawed.wait(60)
+            thawed.wait(TIMEOUT)
         return overview(database, *arguments)
 
     monkeypatch.setattr(stats, "overview", freeze_eu)
@@ -89,7 +90,7 @@ def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
     for _ in range(2):
         assert "db_eu cannot be queried (TimeoutError)" in shown(client.get(OVERVIEW, {"database": "db_eu"}))
     thawed.set()
-    assert all(read.result(60).overview for read in shard_table._reads.values())
+    assert all(read.result(TIMEOUT).overview for read in shard_table._reads.values())
     assert asked == ["db_eu"]
 
 

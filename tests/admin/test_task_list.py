@@ -76,7 +76,7 @@ def searched(address):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(client):
     task = a_task(
         State.DEAD,
@@ -98,7 +98,7 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
@@ -108,7 +108,7 @@ def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("state", "columns", "expected"),
     [
@@ -131,7 +131,7 @@ def test_exact_times_are_in_titles(client):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_newest_task_comes_first(client):
     put(seconds_ago=50, function="older.one")
     put(seconds_ago=5, function="newer.one")
@@ -140,7 +140,7 @@ def test_the_newest_task_comes_first(client):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_within_a_final_state_what_ended_last_comes_first(client):
     put(State.DEAD, 50, function="ended.last", finished_at=ago(1))
     put(State.DEAD, 5, function="ended.first", finished_at=ago(4))
@@ -150,7 +150,7 @@ def test_within_a_final_state_what_ended_last_comes_first(client):
 # Searching
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("parameters", "expected"),
     [
@@ -187,7 +187,7 @@ def test_parameters_and_search_terms_find_the_expected_tasks(client, parameters,
     assert sorted(functions(client.get(LIST, parameters))) == sorted(f"shop.{name}" for name in expected.split())
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("text", "meant"),
     [
@@ -214,7 +214,7 @@ def test_a_search_without_results_suggests_a_correction(client, text, meant):
         assert "Did you mean" in shown(client.get(LIST, {"q": f"{text} key:none"}))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_invalid_search_shows_the_error_and_a_correction(client):
     a_task(State.DEAD)
     response = client.get(LIST, {"q": "stat:dead <b>x</b>"})
@@ -226,7 +226,7 @@ def test_an_invalid_search_shows_the_error_and_a_correction(client):
     assert searched(links(response)["state:dead <b>x</b>"]) == "state:dead <b>x</b>"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     "parameters",
     [
@@ -245,13 +245,13 @@ def test_an_invalid_parameter_never_causes_an_error_page(client, parameters):
     assert client.get(LIST, parameters, follow=True).status_code == 200
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("lookup", ["payload__contains", "function__icontains", "id__in", "worker_id"])
 def test_arbitrary_field_lookups_are_refused(client, lookup):
     assert client.get(LIST, {lookup: "1"}).status_code == 400
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_filter_edits_the_search_and_the_search_shows_in_the_filters(client):
     a_task(queue="email", function="shop.tasks.send")
     Worker.objects.create(id=WORKER, name="box7-1", host="box7", pid=1, concurrency=1, lease_seconds=30)
@@ -271,7 +271,7 @@ def test_a_filter_edits_the_search_and_the_search_shows_in_the_filters(client):
     assert groups["Queue"] == ["email"]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_each_term_is_a_removable_chip(client):
     a_task(State.DEAD)
     response = client.get(LIST, {"state": "DEAD", "queue": "a b"})
@@ -296,7 +296,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(change_list, "TASKS_PER_PAGE", 3)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("asked", ["", "state:dead"])
 def test_cursors_page_forward_and_back(client, small_pages, asked):
     for number in range(8):
@@ -313,7 +313,7 @@ def test_cursors_page_forward_and_back(client, small_pages, asked):
     assert searched(links(back)["Newest"]) == asked
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_count_is_exact_up_to_a_bound_and_an_estimate_above(client, small_pages, monkeypatch):
     for _ in range(3):
         put()
@@ -328,7 +328,7 @@ def test_the_count_is_exact_up_to_a_bound_and_an_estimate_above(client, small_pa
     assert "at least 5 tasks" in shown(client.get(LIST, {"q": "priority:0"}))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_first_page_that_is_not_full_is_not_counted_again(client, monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (2,))
     for number in range(5):
@@ -339,7 +339,7 @@ def test_a_first_page_that_is_not_full_is_not_counted_again(client, monkeypatch)
     assert (expected.number, expected.more) == (1, True)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_partial_search_says_how_far_it_went_and_can_continue(client, monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (2,))
     tasks = [put(seconds_ago=100 - number, function=f"shop.f{number}") for number in range(5)]
@@ -353,7 +353,7 @@ def test_a_partial_search_says_how_far_it_went_and_can_continue(client, monkeypa
     assert tasks
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_empty_list_explains_why_it_is_empty(client):
     assert "There are no tasks." in shown(client.get(LIST))
     a_task()
@@ -364,7 +364,7 @@ def test_an_empty_list_explains_why_it_is_empty(client):
 # What it costs
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     "asked", ["", "state:dead", "state:pending", "queue:default", "tests", "error:none", "worker:box7", "key:k"]
 )
@@ -380,7 +380,7 @@ def test_the_list_counts_no_whole_table_and_makes_few_queries(client, small_page
             assert "LIMIT" in query
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_list_reads_no_result_and_no_traceback(client):
     an_attempt(a_task(State.DEAD), traceback="secret")
     with queries() as made:
@@ -409,7 +409,7 @@ def test_a_list_that_takes_too_long_is_stopped_and_says_so(client, monkeypatch):
 # What is done to a selection
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("verb", VERBS)
 def test_each_action_takes_a_permission_of_its_own(db, verb):
     others = set(RIGHTS) - {VERBS[verb]}
@@ -430,7 +430,7 @@ def test_each_action_takes_a_permission_of_its_own(db, verb):
     assert everything() != before
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_view_only_users_see_no_checkboxes_or_actions(db):
     a_task()
     body = a_client("view_task").get(LIST).content.decode()
@@ -438,7 +438,7 @@ def test_view_only_users_see_no_checkboxes_or_actions(db):
     assert '<select name="action"' not in body
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("verb", "state", "said", "logged"),
     [
@@ -462,7 +462,7 @@ def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(frozen_cloc
     assert entry.object_repr.startswith("tests.app.tasks.add")
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("verb", "argument", "said"),
     [
@@ -486,7 +486,7 @@ def test_an_invalid_argument_shows_an_error_and_the_form_again(client, verb, arg
     assert everything() == before
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_without_a_selection_or_an_action_nothing_happens_and_it_says_so(client):
     task = a_task()
     before = everything()
@@ -495,7 +495,7 @@ def test_without_a_selection_or_an_action_nothing_happens_and_it_says_so(client)
     assert everything() == before
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_button_with_an_argument_asks_for_it_and_one_that_deletes_is_confirmed(client):
     task = a_task()
     assert 'name="argument"' in client.post(button("snooze", task)).content.decode()
@@ -524,7 +524,7 @@ def address(view, change):
     return reverse(f"admin:dhara_bulkchange_{view}", args=[change.pk])
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_action_on_all_matching_tasks_asks_for_confirmation(client):
     for _ in range(4):
         put(State.DEAD)
@@ -580,7 +580,7 @@ def test_a_long_queue_name_is_truncated_with_the_full_name_in_its_title(db):
         assert re.search(rf'<bdi class="dhara-name" title="{"q" * 255}">q{{32,60}}…</bdi>', body), page
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_bulk_change_is_made_step_by_step_and_sums_up_what_it_did(client):
     dead = [put(State.DEAD, n) for n in range(5)]
     others = put(State.COMPLETED)
@@ -610,7 +610,7 @@ def test_a_bulk_change_is_made_step_by_step_and_sums_up_what_it_did(client):
     assert each[0].change_message == f"Retried. the deploy of today (bulk change {change.pk})"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_log_entries_name_the_requesting_user_or_else_the_user_who_continues(client, monkeypatch):
     defaults = bulk.step.__kwdefaults__
     monkeypatch.setattr(bulk.step, "__kwdefaults__", {**defaults, "seconds": 0.0, "batch": 1})
@@ -626,7 +626,7 @@ def test_log_entries_name_the_requesting_user_or_else_the_user_who_continues(cli
     assert [entry.user for entry in tasks.all()] == [other.user]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_bulk_change_can_be_continued_without_javascript(client, monkeypatch):
     monkeypatch.setattr("django_dhara.operate.bulk.STEP_SECONDS", 0.0)
     put(State.DEAD)
@@ -636,7 +636,7 @@ def test_a_bulk_change_can_be_continued_without_javascript(client, monkeypatch):
     assert "1 task deleted." in shown(response)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_log_entries_are_in_english_in_any_language(client):
     put(State.DEAD, 9)
     for view in ("step", "stop"):
@@ -667,7 +667,7 @@ def test_a_stopped_bulk_change_shows_what_it_has_done(client):
     assert "Continue" not in shown(client.get(url))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_step_and_stop_require_the_permission_of_the_verb_and_a_post(client):
     put(State.DEAD)
     change, url = begun(client, "retry")
@@ -684,7 +684,7 @@ def test_step_and_stop_require_the_permission_of_the_verb_and_a_post(client):
     assert Task.objects.get().state == State.DEAD
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_bulk_changes_are_listed_and_read_only(client):
     put(State.DEAD)
     reason = "<script>alert(1)</script>\x1b"
@@ -721,7 +721,7 @@ def no_cards(function, payload):
     return {"args": [], "kwargs": {}}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_payload_search_is_refused_while_arguments_are_redacted(client, settings):
     task = a_task(State.DEAD, function="shop.pay", payload={"args": [], "kwargs": {"card": "4111"}})
     asked = "?q=payload.card:4111"
@@ -743,7 +743,7 @@ def test_payload_search_is_refused_while_arguments_are_redacted(client, settings
     assert row(task) == before
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_invalid_search_starts_no_bulk_change(client):
     a_task()
     data = {"action": "cancel", "select_across": "1", "confirmed": "yes"}

@@ -16,7 +16,7 @@ from django_dhara.states import State
 from tests.support.admin import a_client, shown
 from tests.support.minutes import a_crew, an_afternoon
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 ROOT = Path(django_dhara.__file__).parent
 LANGUAGES = sorted(path.name for path in (ROOT / "locale").iterdir())

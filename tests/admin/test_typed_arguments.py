@@ -19,7 +19,7 @@ from tests.app.typed import Color, Line, describe, echo, untyped
 from tests.support.admin import a_client, shown
 from tests.support.api import Api, a_secret
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 VALUE = {"secret-key": date(2026, 5, 1), "price": Decimal("9.90")}
 PLAIN = {"args": [], "kwargs": {"value": {"secret-key": "2026-05-01", "price": "9.90"}}}

@@ -30,7 +30,7 @@ from tests.app.models import Parcel
 from tests.app.typed import untyped
 from tests.support.rows import a_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 WORDS, KEY, MORNING = "*args", UUID(int=0xABC), datetime(2030, 1, 31, 7, 30, tzinfo=UTC)
 

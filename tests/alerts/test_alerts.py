@@ -592,7 +592,7 @@ def test_workers_take_turns_to_request_each_heartbeat_url(webhook, execute, monk
         HeartbeatTurn.objects.update(requested_at=ago(700))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_sentry_does_not_learn_the_url(webhook):
     pytest.importorskip("sentry_sdk")
     code = """

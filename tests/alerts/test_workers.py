@@ -16,7 +16,7 @@ SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.alerts.settings"}
 
 def wait_for_checks(count):
     seen = set()
-    until(lambda: seen.add(AlertState.objects.get().checked_at) or len(seen) > count, 30)
+    until(lambda: seen.add(AlertState.objects.get().checked_at) or len(seen) > count)
 
 
 def test_each_problem_gives_one_alert_and_one_all_clear_although_workers_die(crew, smtp, webhook):
@@ -29,7 +29,7 @@ def test_each_problem_gives_one_alert_and_one_all_clear_although_workers_die(cre
     for _ in range(5):
         tasks.fail.using(max_attempts=1).enqueue()
     problems = ["dead", "failing", "late", "schedule_late", "unserved"]
-    until(lambda: len(webhook.kinds("began")) >= len(problems), 60)
+    until(lambda: len(webhook.kinds("began")) >= len(problems))
     assert stopped.stop() == 0
     crew.start("--queues", "default", **env)
     wait_for_checks(5)
@@ -39,7 +39,7 @@ def test_each_problem_gives_one_alert_and_one_all_clear_although_workers_die(cre
     Task.objects.all().delete()
     Minute.objects.update(completed=1000)
     Worker.objects.filter(id=victim_id).update(heartbeat_at=ago(4000))
-    until(lambda: len(webhook.kinds("ended")) >= len(problems), 60)
+    until(lambda: len(webhook.kinds("ended")) >= len(problems))
     wait_for_checks(5)
     until(lambda: not AlertMessage.objects.exists())
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (problems, problems)
@@ -54,7 +54,7 @@ def test_a_webhook_that_hangs_delays_neither_tasks_nor_mail(crew, smtp, webhook)
     webhook.is_open.clear()
     a_task("DEAD")
     crew.start("--concurrency", "1", SMTP_PORT=smtp.port, WEBHOOK_URL=webhook.url, **SETTINGS)
-    until(lambda: webhook.requests and smtp.received, 30)
+    until(lambda: webhook.requests and smtp.received)
     result = tasks.add.enqueue(1, 2)
     until(lambda: Task.objects.get(id=result.id).state == "COMPLETED")
     assert webhook.posted == []
@@ -65,9 +65,9 @@ def test_a_webhook_that_hangs_delays_neither_tasks_nor_mail(crew, smtp, webhook)
 def test_the_reaper_tells_that_no_worker_is_alive(crew, webhook):
     a_task(run_at=ago(120))
     crew.run("dhara_reaper", WEBHOOK_URL=webhook.url, **SETTINGS)
-    assert until(lambda: webhook.kinds("began"), 30) == ["no_workers"]
+    assert until(lambda: webhook.kinds("began")) == ["no_workers"]
 
 
 def test_a_worker_requests_the_heartbeat_url(crew, webhook):
-    assert crew.run("dhara_worker", "--burst", DHARA_HEARTBEAT_URL=webhook.url).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", DHARA_HEARTBEAT_URL=webhook.url).ends() == 0
     assert [request[:2] for request in webhook.requests] == [("GET", "/secret-path")]

@@ -30,7 +30,7 @@ from tests.support.api_calls import (
     scene,  # noqa: F401
 )
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 
 def test_every_address_is_in_the_table():

@@ -13,7 +13,7 @@ from django_dhara.tasks import registry
 from tests.app.limited import mail
 from tests.support.api import problem
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 SOLD = {"topic": "test.sold", "payload": {"a": 1}}
 

@@ -12,6 +12,7 @@ from django_dhara.events import topics
 from django_dhara.models import Task
 from example_project.shop import tasks as shop
 from tests.support.api import BASE, a_secret
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.thorough
 
@@ -47,7 +48,7 @@ def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_pat
         env={"PATH": "/usr/bin:/bin:/usr/local/bin", "API": f"{live_server.url}{BASE}", "TOKEN": a_secret()},
         capture_output=True,
         text=True,
-        timeout=90,
+        timeout=TIMEOUT,
     )
     assert run.returncode == 0, run.stdout + run.stderr
     outputs = run.stdout.split(MARK)

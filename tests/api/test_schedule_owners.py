@@ -14,7 +14,7 @@ from tests.support.api import Api, a_secret, a_session, problem, rows
 from tests.support.api_calls import csrf, in_a_thread
 from tests.support.api_schedules import ADD, put
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 
 @pytest.fixture

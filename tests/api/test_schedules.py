@@ -15,7 +15,7 @@ from tests.support.api import Api, a_secret, problem, rows
 from tests.support.api_schedules import ADD, NEW, put
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 
 # Schedules

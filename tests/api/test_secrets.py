@@ -20,7 +20,7 @@ from tests.support.api import BASE, Api, a_secret, problem, rows
 from tests.support.api_calls import CALLS, WRITES, call, scene  # noqa: F401
 from tests.support.effort import some
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 urlpatterns = [
     path("dhara/", include("django_dhara.api.urls")),

@@ -13,7 +13,7 @@ from django_dhara.states import State
 from tests.support.api import Api, a_secret, problem
 from tests.support.rows import OTHER_WORKER, a_task, ago, ahead, an_attempt, fresh
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def ids(response):

@@ -14,7 +14,7 @@ from django_dhara.access import tokens
 from django_dhara.models import Token
 from tests.support.api import Api, problem
 
-pytestmark = [pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.oldest, pytest.mark.django_db]
 
 TOKEN = re.compile(r"dht_[A-Za-z0-9_-]{43}")
 LIST, ADD = "/admin/dhara/token/", "/admin/dhara/token/add/"

@@ -13,7 +13,7 @@ from tests.app.models import Parcel
 from tests.app.typed import Line, untyped
 from tests.support.api import Api, a_secret, problem
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 DAY = date(2026, 5, 1)
 #: The text of a date is not a valid argument for `per`.

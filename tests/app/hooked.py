@@ -76,7 +76,7 @@ async def aendless():
         return asyncio.current_task().cancelling()
 
 
-_both = threading.Barrier(2, timeout=30)
+_both = threading.Barrier(2, timeout=600)
 
 
 @task

@@ -104,7 +104,7 @@ async def hangs_in_a_step(context):
 @task(takes_context=True, max_attempts=1)
 def pays_slowly(context, method):
     """The step "card" lasts until the test cancels it, times it out or kills its worker."""
-    context.step(method, lambda: (mark(method), time.sleep(60 * (method == "card"))))
+    context.step(method, lambda: (mark(method), time.sleep(600 * (method == "card"))))
 
 
 @task(takes_context=True, backoff=0.05)

@@ -45,7 +45,7 @@ async def aobey(how):
     """The async version of `obey`."""
     await amark(how)
     with suppress(asyncio.CancelledError):
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
     await amark(f"{how} heard")
     if how in _ENDS:
         error = _ENDS[how]()
@@ -57,7 +57,7 @@ def clean_up(name, seconds):
     """Take `seconds` to clean up after a cancel."""
     try:
         mark(name)
-        time.sleep(60)
+        time.sleep(600)
     except asyncio.CancelledError:
         time.sleep(seconds)
         mark(f"{name} cleaned")

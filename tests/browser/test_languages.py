@@ -6,7 +6,7 @@ from tests.support.browser import NARROW, SLOW, WIDE
 from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
 from tests.support.rows import a_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.browser, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 TITLES = {"de": "Übersicht", "fr": "Vue d\u2019ensemble"}
 

@@ -9,7 +9,7 @@ from tests.support.browser import LOOKS, NARROW, WIDE
 from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.thorough, pytest.mark.browser, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 OVERVIEW = "/admin/dhara/"
 

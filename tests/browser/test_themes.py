@@ -23,7 +23,7 @@ from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
 from tests.support.rows import a_task, ago
 from tests.support.waits import a_waiting_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.browser, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 THEMES = ("django", "unfold", "jazzmin")
 SIZES = {"narrow": NARROW, "wide": WIDE}

@@ -96,7 +96,7 @@ class Fleet:
 
     def _await_end(self, slot, seconds):
         try:
-            until(lambda: not slot.process.lives, seconds)
+            until(lambda: not slot.process.lives, within=seconds)
         except WaitExpired:
             self._summary.write("stuck", slot=slot.name, pid=slot.pid)
             slot.process.kill()

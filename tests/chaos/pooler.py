@@ -71,7 +71,7 @@ class Pooler:
                 stdin=subprocess.DEVNULL,
                 **ids,
             )
-        until(self._answers, 15)
+        until(self._answers)
 
     def _answers(self):
         try:

@@ -147,7 +147,7 @@ class ChaosServer:
         words = [sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
         env = {"DJANGO_SETTINGS_MODULE": "tests.chaos.settings", "DATABASE_URL": self.url}
         migrate = Process(words, log, **env)
-        assert migrate.ends(90) == 0, migrate.log
+        assert migrate.ends() == 0, migrate.log
         self.ask(TRIGGER_LOG)
         if not keys_are_unique:
             self.ask("ALTER TABLE dhara_task DROP CONSTRAINT IF EXISTS dhara_task_key")
@@ -205,7 +205,7 @@ class ChaosServer:
         """Stop the server abruptly, and return once it has exited."""
         pid = self.cluster.pid()
         os.kill(pid, signal.SIGQUIT)
-        until(lambda: self.cluster.pid() is None, 20)
+        until(lambda: self.cluster.pid() is None)
 
     def terminate(self, where):
         """End sessions, chosen by a condition on pg_stat_activity; returns how many are gone."""

@@ -110,7 +110,7 @@ class Stage:
         words = [sys.executable, "manage.py", "check", "--database", "default"]
         env = {**self.plan.env, "DATABASE_URL": self.server.url}
         check = Process(words, self.folder / "check.log", **env)
-        if check.ends(60) != 0 and "dhara.E009" in check.log and "long_effect" in check.log:
+        if check.ends() != 0 and "dhara.E009" in check.log and "long_effect" in check.log:
             self.ledger.write("witness", code="E009")
 
     def _move_to(self, socket):
@@ -150,7 +150,7 @@ class Stage:
         arena.proxy, arena.pooler, arena.pair = self.proxy, self.pooler, self.pair
         monitor, harm = Monitor(arena), nemesis.Nemesis(arena, self.profile.lanes, self._is_overloaded)
         self.fleet.start()
-        until(lambda: self._is_running(), 60)
+        until(lambda: self._is_running())
         self._phase("load")
         monitor.start()
         harm.start()

@@ -30,7 +30,7 @@ class Pair:
         standby.start()
         self._server.ask("ALTER SYSTEM SET synchronous_standby_names = '*'")
         self._server.ask("SELECT pg_reload_conf()")
-        until(lambda: self._server.ask("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"), 30)
+        until(lambda: self._server.ask("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
         self._standby = standby
 
     def _copy_to(self, place):
@@ -59,7 +59,7 @@ class Pair:
         standby.ask("SELECT pg_reload_conf()")
         self._server.become(standby)
         self._on_moved(self._server.socket)
-        until(self._writes, 30)
+        until(self._writes)
         self._server.ask("CHECKPOINT")  # until then, the control file shows the old timeline
 
     def _writes(self):

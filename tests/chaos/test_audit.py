@@ -6,7 +6,7 @@ import pytest
 
 from tests.chaos.mixed.audit import Stamp
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 @pytest.mark.parametrize(("xid", "is_seen"), [(9, True), (10, False), (11, True), (12, False), (14, False)])

@@ -5,7 +5,7 @@ import pytest
 from tests.chaos.checker import Row
 from tests.support.chaos_stories import OTHER, WORKER, A, B, Story
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import OTHER, WORKER, A, B, Story
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import A, B, Story
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 STEPS = {
     "succeeds": lambda story: story.ran(A),

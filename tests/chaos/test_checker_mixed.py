@@ -48,7 +48,7 @@ from tests.chaos.mixed.capabilities import (
 )
 from tests.chaos.mixed.evidence import MixedEvidence
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 #: Pairs of a rule and a function that builds a history with or without a violation of it.
 STORIES = []

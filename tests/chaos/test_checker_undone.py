@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.chaos_stories import OTHER, WORKER, A, Story
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def _settles(worker):

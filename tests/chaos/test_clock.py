@@ -8,7 +8,7 @@ from tests.chaos.checker import Change
 from tests.chaos.clock import Clock
 from tests.chaos.server import STEP
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def change(at, run_at=0.0):

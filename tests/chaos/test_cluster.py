@@ -1,6 +1,5 @@
 """One short failover on the cluster in deploy/patroni. For all faults and their timing, see `cluster/`."""
 
-import random
 import subprocess
 import sys
 
@@ -10,16 +9,17 @@ from tests.chaos import report
 from tests.chaos.cluster.network import NoNamespace, isolated
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import NotInstalled, run
+from tests.chaos.seed import SEED
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 
 @pytest.mark.slow
-@pytest.mark.alone
+@pytest.mark.chaos
 def test_a_killed_leader_loses_nothing_and_every_worker_resumes():
     """Half of the processes connect through HAProxy, and the others by a list of hosts."""
     try:
-        result = run(PROFILES["PS"], seed=random.SystemRandom().randrange(10**6), minutes=0)
+        result = run(PROFILES["PS"], seed=SEED, minutes=0)
     except NotInstalled as error:
         pytest.skip(f"{error}: apt-get install patroni etcd-server haproxy")
     print(report.text(result))

@@ -18,6 +18,7 @@ from django_dhara.checks import settings as checks
 from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.tasks import registry, task
+from tests.support.polling import TIMEOUT
 
 pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
@@ -223,7 +224,7 @@ def test_warns_about_a_misspelled_environment_variable(tasks, monkeypatch):
 def test_warns_about_an_unneeded_backport_without_repeating_messages(settings, tasks):
     pytest.importorskip("django_tasks")
     if django.VERSION < (6, 0):
-        pytest.skip("this Django needs the backport")
+        pytest.skip("needs Django 6.0 or later")
     tasks(OPTIONS={"CONCURRENCY": 0})
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django_tasks"]
     assert sorted(message.id for message in messages()) == ["dhara.E004", "dhara.W004"]
@@ -387,7 +388,7 @@ def manage_check(tmp_path):
         environ = {name: value for name, value in os.environ.items() if not name.startswith(("DHARA_", "DJANGO_"))}
         environ["PYTHONPATH"] = os.pathsep.join([str(tmp_path), str(ROOT)])
         command = [sys.executable, "-m", "django", "check", "--settings=project"]
-        return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60)
+        return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=TIMEOUT)
 
     return run
 

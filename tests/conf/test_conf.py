@@ -9,7 +9,7 @@ from django.core.management import get_commands, load_command_class
 
 from django_dhara import conf
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 NUMBERS = [name for name, option in conf.OPTIONS.items() if "at_least" in option.metadata]
 WHOLE = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, int)]

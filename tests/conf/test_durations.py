@@ -26,7 +26,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks.recurrence import Options
 from tests.app.tasks import add
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 FAILURE = ValueError(), SimpleNamespace(attempts=1)
 

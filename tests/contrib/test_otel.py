@@ -22,7 +22,7 @@ from django_dhara.telemetry import tracing
 from django_dhara.testing import run_all, run_one
 from tests.app import tasks
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 SEEN = []
 

@@ -21,7 +21,7 @@ from tests.app import tasks
 from tests.support.rows import a_task
 from tests.support.sentry import listening
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ class Site:
 
     def __init__(self, version, runner, fixture):
         self.is_new, self.runner, self.fixture = version != VERSIONS[0], runner, fixture
-        self._env = {"DHARA_TEST_DEFAULTS": version, "DHARA_LEASE_SECONDS": 30}
+        self._env = {"DHARA_TEST_DEFAULTS": version}
 
     def configure(self, **options):
         """Set options of the backend, here and in workers. An in-memory backend forgets its tasks."""
@@ -30,7 +30,7 @@ class Site:
     def run(self, *results, **env):
         """Run the tasks that are ready, and then refresh these results. `env` is for the real worker."""
         if self.runner == "worker":
-            assert self.fixture("crew").run("dhara_worker", "--burst", **self._env | env).ends(60) == 0
+            assert self.fixture("crew").run("dhara_worker", "--burst", **self._env | env).ends() == 0
         else:
             run_all(raise_errors=False)
         for result in results:

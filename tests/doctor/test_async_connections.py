@@ -38,7 +38,7 @@ def test_the_doctor_adds_up_the_workers_that_serve_async_functions(patient):
 @pytest.mark.parametrize(("bound", "warnings"), [(0, 1), (10, 0)])
 def test_a_worker_warns_unless_it_has_a_bound(crew, bound, warnings):
     worker = crew.run("dhara_worker", "--burst", "--async-concurrency", "400", DHARA_ASYNC_CONNECTIONS=bound)
-    assert (worker.ends(30), worker.log.count("for async functions, but the limit is 297")) == (0, warnings)
+    assert (worker.ends(), worker.log.count("for async functions, but the limit is 297")) == (0, warnings)
 
 
 @pytest.mark.parametrize(("pool", "count"), [(True, 0), ({"max_size": 25}, 15), ({"min_size": 500}, 100)])

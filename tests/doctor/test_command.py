@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 @pytest.mark.quick
 def test_a_healthy_database_prints_all_is_well(crew):
     command = crew.run("dhara_doctor", DHARA_DRAIN_SECONDS="60")
-    assert command.ends(30) == 0
+    assert command.ends() == 0
     assert command.log == "Examined default: all is well.\n"
 
 
@@ -39,7 +39,7 @@ def test_the_exit_code_reflects_the_severity(patient, crew, change, undo, codes)
     patient.does(change)
     flags = ((), ("--fail-on", "warning"))
     commands = [crew.run("dhara_doctor", *more, DHARA_DRAIN_SECONDS="60") for more in flags]
-    ended = tuple(command.ends(30) for command in commands)
+    ended = tuple(command.ends() for command in commands)
     patient.does(undo)
     assert ended == codes
 
@@ -47,7 +47,7 @@ def test_the_exit_code_reflects_the_severity(patient, crew, change, undo, codes)
 def test_findings_can_be_printed_as_json(patient, crew):
     patient.does("ALTER TABLE dhara_task RESET (fillfactor)")
     command = crew.run("dhara_doctor", "--format", "json", DHARA_DRAIN_SECONDS="60")
-    assert command.ends(30) == 0
+    assert command.ends() == 0
     patient.does("ALTER TABLE dhara_task SET (fillfactor = 60)")
     told = json.loads(command.log)
     assert (told["backends"], told["counts"]) == ({"default": "default"}, {"error": 0, "warning": 1, "info": 0})
@@ -59,7 +59,7 @@ def test_findings_can_be_printed_as_json(patient, crew):
 
 def test_an_unreachable_database_is_reported_without_a_traceback(crew):
     command = crew.run("dhara_doctor", DATABASE_URL=f"postgresql://nobody@127.0.0.1:{free_port()}/none")
-    assert command.ends(30) == 2
+    assert command.ends() == 2
     assert "ERROR dhara.D001 in database 'default'" in command.log
     assert "Traceback" not in command.log
 
@@ -90,7 +90,7 @@ def test_terminal_output_is_colored_unless_no_color_is_set(patient, tmp_path):
     colours = []
     for number, env in enumerate(({}, {"NO_COLOR": "1"})):
         command = Process(words, tmp_path / f"log-{number}", DATABASE_URL=url, TERM="xterm", **env)
-        assert command.ends(30) == 0, command.log
+        assert command.ends() == 0, command.log
         assert "dhara.D043" in command.log
         # The output includes the title.
         assert f"{title_of('dhara.D043')}: dhara_task: " in " ".join(command.log.split())

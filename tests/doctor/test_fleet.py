@@ -204,6 +204,7 @@ def test_reports_a_rising_number_of_dead_tasks(patient):
     assert patient.is_well()
 
 
+@pytest.mark.lease(2)
 def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
     worker()
     patient.does("""INSERT INTO dhara_task (id, backend, queue, function, payload, state, lease, lease_until, worker_id)
@@ -212,7 +213,7 @@ def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
     finding = patient.has("dhara.D086")
     assert finding.what == "1 run; the first lease expired 10 min ago"
     reaper = crew.run("dhara_reaper", "--once")
-    assert reaper.ends(30) == 0
+    assert reaper.ends() == 0
     assert {finding.id for finding in patient.findings()} <= {"dhara.D084", "dhara.D086"}
 
 
@@ -223,5 +224,5 @@ def test_reports_finished_tasks_that_are_not_pruned(patient, worker, crew):
     patient.database.rows(ended, id_)
     finding = patient.has("dhara.D087")
     assert finding.what == "a COMPLETED task is 9 days old, and should have been deleted after 7 days"
-    assert crew.run("dhara_prune").ends(30) == 0
+    assert crew.run("dhara_prune").ends() == 0
     assert patient.is_well()

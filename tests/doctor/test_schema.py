@@ -9,7 +9,7 @@ TASK = """INSERT INTO dhara_task (id, backend, queue, function, payload, idempot
           VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{}', 'same')"""
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("change", "id_", "what"),
     [
@@ -59,7 +59,7 @@ def test_reports_unapplied_migrations(patient, monkeypatch, migration, id_):
 
 @pytest.mark.parametrize("last", [4, 11, 19])
 def test_an_older_schema_is_reported_only_as_unapplied_migrations(patient, crew, last):
-    assert crew.run("migrate", "dhara", f"{last:04}").ends(60) == 0
+    assert crew.run("migrate", "dhara", f"{last:04}").ends() == 0
     assert patient.has("dhara.D030").what.startswith(f"{last + 1:04}_")
 
 

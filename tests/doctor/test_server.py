@@ -17,7 +17,7 @@ from tests.support.processes import free_port
 pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_healthy_database_yields_nothing(patient):
     assert patient.is_well()
 
@@ -171,7 +171,7 @@ def test_reports_timeouts_that_end_sessions(patient, name, monkeypatch):
     task(atomic=True, timeout=100)(test_a_healthy_database_yields_nothing)
     patient.options["DRAIN_SECONDS"] = 100
     if name == "transaction_timeout" and patient.database.connection.info.server_version < 170000:
-        pytest.skip("transaction_timeout came with PostgreSQL 17")
+        pytest.skip("needs PostgreSQL 17 or later")
     where = patient.database.parameters["dbname"]
     patient.does(f"ALTER DATABASE {where} SET {name} = '90s'")
     finding = patient.has("dhara.D017")
@@ -259,6 +259,6 @@ def test_reports_a_notification_queue_that_fills_up(patient):
 @needs_faketime
 def test_reports_clock_skew(crew):
     wrong = crew.run("dhara_doctor", FAKETIME="-3h", DHARA_DRAIN_SECONDS="60", **FAKED)
-    assert wrong.ends(30) == 0, wrong.log
+    assert wrong.ends() == 0, wrong.log
     assert "WARNING dhara.D025" in wrong.log
     assert "this machine is 3 h behind the server" in " ".join(wrong.log.split())

@@ -29,7 +29,7 @@ def strictly(settings, backend):
     settings.TASKS = {"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("backend", ["backend.DharaBackend", "testing.InlineBackend", "testing.ManualBackend"])
 def test_strict_json_refuses_what_does_not_come_back_the_same_in_every_mode(db, settings, backend):  # E07, E08
     for value in CONVERTED:
@@ -96,7 +96,7 @@ def test_an_unprintable_value_does_not_break_logging(db, request, caplog, mode):
 FORKS = {("fork_safety.py", "os.fork"), ("preloader.py", "fork_safety.fork"), ("preloader_main.py", "fork_safety.fork")}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_only_listed_modules_fork_or_use_pickle():  # C04, C16, E16, J03
     banned = {"pickle", "marshal", "shelve", "multiprocessing", "subprocess"}
     # These modules use a socket pair between a process and another one that it starts.

@@ -179,7 +179,7 @@ def test_a_child_process_restores_the_arguments(shop, crew, tmp_path):
     parcel = Parcel.objects.create()
     result = shop.ship.enqueue(parcel, shop.Box(parcel), shop.Pair(parcel, Decimal(2)), {"price": Decimal(3)})
     crew.start("--processes", "1", PYTHONPATH=f"{tmp_path}:{PROJECT}")
-    until(lambda: Task.objects.exclude(finished_at=None).exists(), 60)
+    until(lambda: Task.objects.exclude(finished_at=None).exists())
     result.refresh()
     assert result.return_value == parcel
 
@@ -230,7 +230,7 @@ def test_a_celery_task_checks_its_arguments_retries_and_calls_its_errback(shop):
     assert shop.calls == [([1],)]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the `type` statement")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Python 3.12 or later")
 @pytest.mark.parametrize("name", ["by_alias", "by_bound"])
 def test_an_alias_or_a_bound_with_an_undefined_name_gets_the_same_advice(shop, name):
     function, advice = getattr(shop, name), "uses 'Sequence', which is not defined at run time"

@@ -29,7 +29,7 @@ from django_dhara.errors import PayloadError, PayloadTooLarge
 from tests.app.models import Note, Parcel, Seat
 from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 T = TypeVar("T")
 ID, DAY = UUID(int=7), date(2026, 5, 1)

@@ -36,7 +36,7 @@ from django_dhara.encoding.payload import (
 )
 from django_dhara.errors import DharaError, PayloadError, PayloadTooLarge, PayloadTypeError
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 MB = 1_000_000
 

@@ -211,7 +211,7 @@ def test_classes_are_found_in_every_kind_of_annotation(annotation, value):
     assert exactly(round_trip(value, annotation)) == exactly(value)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Python 3.12 or later")
 def test_classes_are_found_in_recursive_type_aliases():
     namespace = {"Color": Color}
     exec("type Tree = Color | list[Tree]", namespace)
@@ -547,7 +547,7 @@ def test_an_extra_value_does_not_replace_the_pydantic_field_of_the_same_name():
         encode(Article(title="a", heading="b", name="c"), Article)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs type parameters")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Python 3.12 or later")
 def test_classes_are_found_in_the_type_parameters_of_a_function():
     namespace = {"Color": Color}
     exec("def paint[C: Color](color: 'C'): ...", namespace)

@@ -56,7 +56,7 @@ from django_dhara.tasks import task
 from django_dhara.testing import run_all
 from tests.app.models import Note
 from tests.app.tasks import add
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import a_task, ago, an_attempt, fresh
 from tests.support.sessions import wait
 from tests.support.verbs import look_then_insert
@@ -614,7 +614,7 @@ def test_fifty_racers_for_one_key_make_one_task_and_all_get_its_id(callers):  # 
     barrier = Barrier(50)
 
     def race(key, bulk):
-        barrier.wait(20)
+        barrier.wait(TIMEOUT)
         if bulk:
             calls = [keyed(key).bind(1), add.bind(0), keyed(key).bind(1)]
             one, _, two = task_backends["default"].enqueue_many(calls)
@@ -625,7 +625,7 @@ def test_fifty_racers_for_one_key_make_one_task_and_all_get_its_id(callers):  # 
     racers = callers(50)
     for round_ in range(6):
         futures = [racer.start(race, f"k{round_}", bulk=n % 5 == 0) for n, racer in enumerate(racers)]
-        results = [future.result(30) for future in futures]
+        results = [future.result(TIMEOUT) for future in futures]
         assert len({result.id for result in results}) == 1
         assert sum(not result.duplicate for result in results) == 1
         assert all(result.committed for result in results)
@@ -643,7 +643,7 @@ def race_in_transactions(racers, key):
         return result, replay
 
     def race(number):
-        barrier.wait(20)
+        barrier.wait(TIMEOUT)
         if number % 3 == 0:
             with suppress(RuntimeError), transaction.atomic():
                 write(f"rolled back {number}")
@@ -652,7 +652,7 @@ def race_in_transactions(racers, key):
             return write(number)
 
     futures = [racer.start(race, number) for number, racer in enumerate(racers)]
-    return [future.result(30) for future in futures]
+    return [future.result(TIMEOUT) for future in futures]
 
 
 @pytest.mark.thorough
@@ -684,7 +684,7 @@ def test_the_second_of_two_racers_waits_for_the_transaction_of_the_first(callers
         assert not wait(future, second, watcher)
         if how == "ROLLBACK":
             raise RuntimeError
-    result = future.result(20)
+    result = future.result(TIMEOUT)
     assert (result.id == first.id, result.duplicate) == ((True, True) if how == "COMMIT" else (False, False))
     assert [row.id for row in Task.objects.all()] == [UUID(result.id)]
 
@@ -696,7 +696,7 @@ def test_a_racer_learns_the_state_that_was_committed_while_it_waited(callers, se
         future = second.start(keyed("k").enqueue, 1)
         assert not wait(future, second, watcher)
         assert transitions.cancel(sql.on("default"), UUID(first.id)) == "canceled"
-    assert (future.result(20).id, future.result().state) == (first.id, State.CANCELED)
+    assert (future.result(TIMEOUT).id, future.result().state) == (first.id, State.CANCELED)
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
@@ -706,7 +706,7 @@ def test_a_key_race_above_read_committed_raises_isolation_error(callers, level):
         with connection.cursor() as cursor:
             cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
         assert notes() == []
-        other.start(keyed("k").enqueue, 1).result(20)
+        other.start(keyed("k").enqueue, 1).result(TIMEOUT)
         keyed("k").enqueue(1)
     assert caught.value.__cause__.__cause__.sqlstate == "40001"
 
@@ -847,14 +847,14 @@ def crossed_bulks(callers, rounds):
     def bulk(numbers, round_):
         with connection.cursor() as cursor:
             cursor.execute("SET deadlock_timeout = '5ms'")
-        barrier.wait(20)
+        barrier.wait(TIMEOUT)
         return task_backends["default"].enqueue_many([keyed(f"{round_}-{n:03}").bind(n) for n in numbers])
 
     up, down = range(300), range(299, -1, -1)
     pair = callers(2)
     for round_ in range(rounds):
         futures = [caller.start(bulk, numbers, round_) for caller, numbers in zip(pair, (up, down), strict=True)]
-        first, second = [future.result(30) for future in futures]
+        first, second = [future.result(TIMEOUT) for future in futures]
         assert [result.id for result in first] == [result.id for result in reversed(second)]
         assert [result.args for result in second] == [[n] for n in down]
 
@@ -893,7 +893,7 @@ def test_a_bulk_enqueue_restarts_if_its_key_is_pruned_and_reused_meanwhile(calle
     def pruned_before(*arguments):
         if not others:
             others.append(None)
-            pruner.start(Task.objects.filter(idempotency_key="a").delete).result(20)
+            pruner.start(Task.objects.filter(idempotency_key="a").delete).result(TIMEOUT)
             others[0] = second.start(enqueue_many, keyed("a").bind(1), keyed("b").bind(1))
             until(lambda: waits(second))
         read(*arguments)
@@ -903,8 +903,8 @@ def test_a_bulk_enqueue_restarts_if_its_key_is_pruned_and_reused_meanwhile(calle
             return list(enqueue_many(keyed("b").bind(1), keyed("a").bind(1)))
 
     monkeypatch.setattr(enqueue_module, "_read_existing_tasks", pruned_before)
-    b, a = first.start(bulk).result(30)
-    assert [result.id for result in others[0].result(30)] == [a.id, b.id]
+    b, a = first.start(bulk).result(TIMEOUT)
+    assert [result.id for result in others[0].result(TIMEOUT)] == [a.id, b.id]
     assert Task.objects.count() == 2
 
 
@@ -925,11 +925,11 @@ def test_a_bulk_that_meets_a_deadlock_is_tried_again_from_its_savepoint(callers)
     def bulk():
         with transaction.atomic():
             write("before")
-            has_b.wait(20)
+            has_b.wait(TIMEOUT)
             return list(enqueue_many(keyed("a").bind(1), keyed("b").bind(1)))
 
     one, many = first.start(single), second.start(bulk)
-    assert one.result(30).id == many.result(30)[0].id
+    assert one.result(TIMEOUT).id == many.result(TIMEOUT)[0].id
     assert (Task.objects.count(), notes()) == (3, ["before"])
 
 

@@ -25,7 +25,7 @@ from tests.support.flows import claim, do, end, here, now, prune, settle, states
 from tests.support.rows import ago
 from tests.support.sessions import wait
 
-pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.oldest, pytest.mark.django_db]
 
 
 @pytest.mark.quick

@@ -8,6 +8,7 @@ from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.models import Task
 from django_dhara.testing import run_all
 from tests.support.flows import claim, do, end, states
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("new_defaults", "commits")
 
@@ -110,14 +111,14 @@ def test_a_death_in_an_early_stage_starts_the_handlers_and_ends_the_wait(either_
     assert states(result, *handlers) == ["HELD", *["COMPLETED"] * 3]
     assert "no funds" in handlers[1].return_value
     with pytest.raises(TaskFailed, match=r"cannot start, because task .*dies is DEAD: .*no funds"):
-        result.wait(30)
+        result.wait(TIMEOUT)
 
 
 def test_the_handler_of_a_chain_that_succeeds_is_not_needed(either_backend):
     result = chain(works.bind(), works.bind())
     handler = works.using(after=result, when="dead").enqueue()
     run()
-    assert (result.wait(30), states(handler)) == ("done", ["CANCELED"])
+    assert (result.wait(TIMEOUT), states(handler)) == ("done", ["CANCELED"])
 
 
 def test_wait_goes_on_if_the_closing_task_tolerates_a_death(frozen_clock, either_backend):

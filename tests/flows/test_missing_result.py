@@ -12,7 +12,7 @@ from tests.app.steps import echo, give, give_atomically, report, use_result
 from tests.support.flows import claim, here, now
 from tests.support.rows import WORKER, an_ending
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 CAUSES = {"fraction": r"result\.total.*Fraction", "large": "exceeds the limit of"}
 

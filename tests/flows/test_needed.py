@@ -23,7 +23,7 @@ from tests.support.flows import claim, do, end, here, now, prune, settle, states
 from tests.support.needed import WAYS, by_command, every_way, exists
 from tests.support.sessions import wait
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 
 def prune_by(session, state="COMPLETED"):

@@ -11,7 +11,7 @@ from tests.app.steps import charge, echo
 from tests.support.flows import claim, end, here, settle, states
 from tests.support.needed import every_way, exists
 
-pytestmark = [pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.oldest, pytest.mark.django_db]
 
 
 def in_a_set():

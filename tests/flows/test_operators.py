@@ -17,6 +17,7 @@ from django_dhara.operate.tasks import change
 from tests.app.steps import echo
 from tests.support.effort import times
 from tests.support.flows import claim, here, prune
+from tests.support.polling import TIMEOUT
 from tests.support.rows import WORKER, an_ending
 from tests.support.sessions import wait
 
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.django_db
 _LOCK = "SELECT true FROM dhara_task WHERE id = %(id)s FOR UPDATE"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("verb", ["cancel", "revive", "delete"])
 @pytest.mark.parametrize("first", [0, 1])
 def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, callers, verb, first):
@@ -43,7 +44,7 @@ def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, ca
     assert changed.result() == 3
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions, callers, monkeypatch):
     (other, watcher), [operator] = sessions(2), callers(1)
     first, late = enqueue_many([echo.bind()] * 2)
@@ -65,7 +66,7 @@ def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions
     assert canceled.result() == 2
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessions, callers, monkeypatch):
     (other, watcher), (operator, waiter) = sessions(2), callers(2)
     first, late = enqueue_many([echo.bind()] * 2)
@@ -79,7 +80,7 @@ def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessi
             link = "INSERT INTO dhara_link (owner_id, upstream_id, kind) VALUES (%s, %s, 'PART')"
             watcher.connection.execute(link, [first.id, late.id])
         elif len(reads) == 3:
-            waits[0].result(timeout=10)
+            waits[0].result(timeout=TIMEOUT)
             other.end()
         return states(flow)
 

@@ -19,7 +19,7 @@ from tests.app.steps import charge, charge_or_tell, echo, grow
 from tests.support.flows import claim, end, here, now, states
 from tests.support.rows import ago
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 
 def add(run, *calls):

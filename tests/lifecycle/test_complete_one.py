@@ -14,6 +14,7 @@ from django_dhara.lifecycle import Ending
 from django_dhara.models import Task
 from django_dhara.states import Completed, State
 from tests.support.plans import Plan, fill, run, without_statistics  # noqa: F401
+from tests.support.polling import TIMEOUT
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago
 from tests.support.sessions import wait
 
@@ -68,7 +69,7 @@ def test_a_locked_row_is_waited_for_and_checked_again(sessions, lease):
     future = ours.start(lambda execute: complete(row, execute))
     assert not wait(future, ours, watcher)
     theirs.end()
-    assert isinstance(future.exception(10), LeaseLost) if lease == 2 else future.result(10) is State.COMPLETED
+    assert isinstance(future.exception(TIMEOUT), LeaseLost) if lease == 2 else future.result(TIMEOUT) is State.COMPLETED
 
 
 @pytest.mark.thorough

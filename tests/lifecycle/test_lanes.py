@@ -19,7 +19,7 @@ from django_dhara.worker import Worker
 from django_dhara.worker.claim import claim_scope
 from django_dhara.worker.runs import Demand
 from tests.support.plans import fill
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import WORKER, a_task, ago, ahead, fresh
 
 pytestmark = pytest.mark.thorough
@@ -68,7 +68,7 @@ def test_partial_scan_prefers_a_higher_priority_task_in_a_new_lane(execute, want
 def test_partial_scan_finds_a_scheduled_task_once_it_is_due(execute):
     task = a_task(run_at=ahead(0.3))
     view = look(execute).view
-    until(lambda: fresh(task).run_at < now(), 30)
+    until(lambda: fresh(task).run_at < now())
     assert ids(look(execute, view)) == [task.id]
 
 
@@ -253,10 +253,10 @@ def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatc
     thread.start()
     try:
         first = a_task(run_at=Now())
-        until(lambda: fresh(first).state == "COMPLETED", 30)
+        until(lambda: fresh(first).state == "COMPLETED")
         late = a_task(run_at=ago(5))
-        until(lambda: fresh(late).state == "COMPLETED", 30)
+        until(lambda: fresh(late).state == "COMPLETED")
     finally:
         worker.stop()
-        thread.join(30)
+        thread.join(TIMEOUT)
     assert not thread.is_alive()

@@ -78,7 +78,7 @@ def columns_for(arrow):
     return columns
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("arrow", TRANSITIONS, ids=lambda arrow: f"{arrow.source} {arrow.verb} {arrow.target}")
 def test_every_listed_transition_can_happen(run, arrow):
     task = a_task(arrow.source, **columns_for(arrow))
@@ -131,7 +131,7 @@ def test_an_operator_is_told_that_there_is_no_such_task(run, verb):
 # -------------------------------------------------------------------------------------------------------- settling
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_success_keeps_its_result_and_its_worker(run):
     task = a_task(State.RUNNING, failures=2)
     assert settle("complete", run, task) == SettleResult(State.COMPLETED)
@@ -170,7 +170,7 @@ def test_task_already_over_max_attempts_dies_at_its_next_failure(run):
     assert settle("fail", run, a_task(State.RUNNING, failures=9, max_attempts=2)).state == State.DEAD
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("verb", "counter"), [("snooze", "snoozed"), ("hand back", None), ("interrupt", "interrupted")]
 )
@@ -263,7 +263,7 @@ def test_a_failed_run_is_kept_with_its_number_its_worker_and_its_lease(run, verb
     assert attempt.ended_at - attempt.started_at == timedelta(seconds=0.5)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_two_hundred_endings_of_all_kinds_are_settled_in_one_statement(execute):
     verbs = [list(OUTCOMES)[n % len(OUTCOMES)] for n in range(200)]
     tasks = [a_task(State.RUNNING) for _ in verbs]
@@ -295,7 +295,7 @@ def test_old_run_is_refused_when_settled_in_one_batch_with_the_new_run(run):
 # ------------------------------------------------------------------------------------------------- leases, reports
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_renewal_counts_from_now_even_if_the_lease_had_run_out(run):
     task = a_task(State.RUNNING, lease_until=ago(100))
     renewal = lifecycle.renew(run, WORKER, [(task.id, 1)], lease_seconds=30.0)
@@ -350,7 +350,7 @@ def test_a_checkpoint_is_kept_across_attempts(run, verb):
 # -------------------------------------------------------------------------------------------------- cancel, revive
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_pending_task_is_canceled_and_never_claimed(run):
     task = a_task()
     assert transitions.cancel(run, task.id) == "canceled"
@@ -381,7 +381,7 @@ def test_cancel_of_a_finished_task_returns_finished(run, state):
     assert transitions.cancel(run, task.id) == "finished"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("state", REVIVABLE)
 def test_a_revived_task_has_new_budgets_and_its_old_history(run, state):
     spent = {"failures": 3, "lost": 2, "interrupted": 2, "snoozed": 9, "cancel_requested_at": Now(), "run_at": ago(500)}
@@ -448,7 +448,7 @@ def test_a_bulk_action_counts_rows_that_somebody_has_locked_as_busy(sessions):
 # ------------------------------------------------------------------------------------------------------- the claim
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_claim_returns_all_columns_that_the_run_needs(run):
     task = a_task(
         payload={"args": [{"ä": [1, None]}], "kwargs": {"b": 2.5}},
@@ -509,7 +509,7 @@ def test_waiting_time_counts_from_the_later_of_run_at_and_enqueued_at(run):
     assert [round(claimed.waited) for claimed in claim(run).claims] == [40, 20]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_higher_priorities_come_first_then_older_tasks_then_smaller_ids(run):
     order = [
         a_task(priority=100, run_at=ago(1)),
@@ -567,7 +567,7 @@ def test_claim_returns_commands_in_order_along_with_tasks(run):
     assert [order.id for order in haul.orders] == [command.id for command in made]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("wanted", "taken"),
     [
@@ -640,7 +640,7 @@ def test_a_suspect_that_does_not_fit_waits(run, limit):
     assert Task.objects.running().count() == limit
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_claim_tells_when_the_next_task_is_due(run):
     assert claim(run).due_in is None
     a_task(run_at=ahead(30), queue="a")
@@ -748,7 +748,7 @@ def _rows(count):
 # -------------------------------------------------------------------------------------------------------- rescuing
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_task_whose_lease_ran_out_is_rescued_and_its_run_kept_as_lost(run):
     task = a_task(State.RUNNING, lease=3, failures=1, lease_until=ago(1), started_at=ago(77), attempted_at=ago(66))
     before = fresh(task)
@@ -989,7 +989,7 @@ def _module(name):
 # --------------------------------------------------------------------------------------------------------- pruning
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("state", FINAL)
 def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
     old, young = a_task(state, finished_at=ago(100)), a_task(state, finished_at=ago(5))

@@ -56,7 +56,7 @@ OPERATORS = {"cancel": cancel, "revive": revive, "run_now": run_now}
 # ------------------------------------------------------------------------------------------------- the model by itself
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_model_makes_exactly_the_listed_transitions():
     cancels, budgets = (None, -200.0), ({}, {"max_attempts": 1, "lost": 2, "interrupted": 2})
     seen = set()

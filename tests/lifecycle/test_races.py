@@ -17,6 +17,7 @@ from django_dhara.lifecycle import Report, SettleResult
 from django_dhara.models import Attempt, Task
 from django_dhara.operate import transitions
 from django_dhara.states import TRANSITIONS, State
+from tests.support.polling import TIMEOUT
 from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, an_attempt, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
 from tests.support.verbs import VERBS, claim, prune, renew, rescue, settle
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.postgresql
 # ------------------------------------------------------------------------------------------------------- the claim
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_two_claims_at_once_share_the_tasks(sessions):
     one, two, watcher = sessions(3)
     tasks = [a_task() for _ in range(10)]
@@ -57,9 +58,9 @@ def test_eight_workers_claim_five_hundred_tasks_each_exactly_once(sessions, susp
     for columns in tasks:
         a_task(**columns)
     futures = [claim_all(session) for session in sessions(8)]
-    taken = [run for future in futures for run in future.result(60)]
+    taken = [run for future in futures for run in future.result(TIMEOUT)]
     # A row that was locked during a worker's last claim is left for the next claim.
-    taken += claim_all(sessions(1)[0]).result(60)
+    taken += claim_all(sessions(1)[0]).result(TIMEOUT)
     assert Counter(taken) == {(id_, 1): 1 for id_ in Task.objects.values_list("id", flat=True)}
     assert len(taken) == 500
 
@@ -79,7 +80,7 @@ def test_claim_skips_locked_rows_without_waiting(sessions):
 # ------------------------------------------------------------------------------------------- settle against cancel
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_failure_after_a_cancel_is_not_retried(sessions):
     operator, worker, watcher = sessions(3)
     task = a_task(State.RUNNING)
@@ -134,7 +135,7 @@ def a_late_settle(late, others, verb="complete"):
     return answer
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("verb", OUTCOMES)
 def test_a_late_run_settles_nothing_once_another_run_has_the_task(sessions, verb):
     assert a_late_settle(*sessions(2), verb) == SettleResult(None, refused=True)
@@ -179,7 +180,7 @@ def test_a_run_that_is_being_settled_is_not_rescued(sessions):
     assert (fresh(task).state, fresh(task).lost) == (State.COMPLETED, 0)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_two_reapers_at_once_count_one_loss(sessions):
     one, two, watcher = sessions(3)
     tasks = [a_task(State.RUNNING, lease_until=ago(1)) for _ in range(6)]
@@ -195,7 +196,7 @@ def test_two_reapers_at_once_count_one_loss(sessions):
 # -------------------------------------------------------------------------------------------------------- renewing
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_renewal_does_not_wait_for_a_settle_that_is_not_committed(sessions):
     settler, worker, watcher = sessions(3)
     task, other = a_task(State.RUNNING), a_task(State.RUNNING)
@@ -237,13 +238,13 @@ def test_a_renewal_saves_a_lease_that_had_run_out_before_the_reaper_came(session
 # ------------------------------------------------------------------------------------------------- revive and prune
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_double_click_revives_once_in_a_hundred_rounds(sessions):
     one, two = sessions(2)
     for _ in range(100):
         task = a_task(State.DEAD, lease=3)
         futures = [session.start(VERBS["revive"], task) for session in (one, two)]
-        assert sorted(future.result(20) for future in futures) == [False, True]
+        assert sorted(future.result(TIMEOUT) for future in futures) == [False, True]
         assert fresh(task).state == State.PENDING
 
 
@@ -253,7 +254,7 @@ def test_a_double_click_on_many_tasks_revives_each_once(sessions):
     futures = [
         session.start(transitions.revive_all, order) for session, order in ((one, ids), (two, list(reversed(ids))))
     ]
-    tallies = [future.result(20) for future in futures]
+    tallies = [future.result(TIMEOUT) for future in futures]
     assert sorted(id_ for tally in tallies for id_ in tally.changed.get("revived", ())) == sorted(ids)
     for tally in tallies:
         assert len(tally.changed.get("revived", ())) + tally.busy + tally.refused == 200
@@ -263,7 +264,7 @@ def copies_of(task):
     return list(Task.objects.filter(parent_id=task.id))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_copy_is_a_new_task_and_leaves_the_original_unchanged(sessions):
     [one] = sessions(1)
     options = {"queue": "mail", "priority": 3, "max_attempts": 2, "timeout": 9.0, "metadata": {"tenant": 1}}
@@ -288,7 +289,7 @@ def test_a_double_click_copies_once_in_fifty_rounds(sessions):
             session.start(partial(transitions.copy_all, wait=True), {task.id: UUID(int=2 * n + place)})
             for place, session in enumerate((one, two))
         ]
-        tallies = [future.result(20) for future in futures]
+        tallies = [future.result(TIMEOUT) for future in futures]
         assert sorted((len(tally.copies), tally.refused) for tally in tallies) == [(0, 1), (1, 0)]
         assert len(copies_of(task)) == 1
 
@@ -443,7 +444,7 @@ def test_random_concurrent_operations_make_only_valid_transitions_and_never_dead
     futures = [
         session.start(lambda execute, n=n: Player(execute, seed + n).play(150)) for n, session in enumerate(sessions(6))
     ]
-    answers = [answer for future in futures for answer in future.result(60)]
+    answers = [answer for future in futures for answer in future.result(TIMEOUT)]
     logged = changes()
     assert {(old, new) for _, old, new, _ in logged} <= {(arrow.source, arrow.target) for arrow in TRANSITIONS}
     assert all(times == 1 for times in Counter(answers).values()), "one lease was claimed or settled twice"

@@ -26,7 +26,7 @@ from tests.support.api import Api, a_secret
 from tests.support.flows import here
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.oldest, pytest.mark.django_db]
 
 DAY = 86_400
 BACKENDS = ["django_dhara.backend.DharaBackend", "django_dhara.testing.ManualBackend"]

@@ -23,7 +23,7 @@ from django_dhara.operate import transitions
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from django_dhara.worker.claims import ClaimCoordinator
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import a_task, an_attempt
 from tests.support.verbs import claim
 
@@ -155,7 +155,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     while count := prune(pruning.execute, **what):
         batches.append(count)
     ended.set()
-    claims.result(20)
+    claims.result(TIMEOUT)
     assert (sum(batches), len(batches)) == (HISTORY, HISTORY // Pruner.BATCH)
     assert not Task.objects.finished().exists()
     assert len(claimed) > 20, "no claims went on meanwhile"
@@ -180,7 +180,7 @@ def test_the_pauses_between_polls_vary(commits, monkeypatch):  # K08
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(worker.run)
         try:
-            until(lambda: len(pauses) >= 50 or running.done(), 30)
+            until(lambda: len(pauses) >= 50 or running.done())
         finally:
             worker.stop()
         running.result()

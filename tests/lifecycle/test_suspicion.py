@@ -17,7 +17,7 @@ from django_dhara.worker.claim.suspects import Suspects
 from tests.support import verbs
 from tests.support.rows import BOOM, OUTCOMES, WORKER, a_task, ago, an_ending, fresh
 
-pytestmark = [pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.oldest, pytest.mark.django_db]
 here = sql.on("default")
 
 

@@ -31,7 +31,7 @@ from tests.support.limits import TERMS, arguments, end, here, taken
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import at_once
 
-pytestmark = [pytest.mark.postgresql, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.postgresql, pytest.mark.oldest, pytest.mark.django_db]
 
 RENDER = keys.Lane("default", render.module_path, 0)
 

@@ -22,7 +22,7 @@ from tests.support.limits import TERMS, arguments, end, here, taken
 from tests.support.rows import ago
 from tests.support.sessions import GATE, planted
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 _BUFFERS = """SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::bigint FROM pg_class
 WHERE starts_with(relname, 'dhara_')"""

@@ -21,7 +21,7 @@ from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
 from tests.support.runs import a_run
 
-pytestmark = [pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.oldest, pytest.mark.django_db]
 
 HOUR = 3600
 

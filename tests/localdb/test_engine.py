@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.support.localdb import DJANGO, leave
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.thorough
 
@@ -129,6 +130,6 @@ def test_interrupted_start_prints_no_traceback(empty_lab):
     while not (empty_lab.base / "lock").exists():
         assert process.poll() is None
     os.killpg(process.pid, signal.SIGINT)
-    assert process.wait(timeout=60) in {0, 130}
+    assert process.wait(timeout=TIMEOUT) in {0, 130}
     assert "Traceback" not in process.stderr.read()
     leave(empty_lab.user())

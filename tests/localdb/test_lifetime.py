@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.support.localdb import USER, heard, leave
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
@@ -28,7 +28,7 @@ def test_six_processes_at_once_on_an_empty_folder_share_one_server(empty_lab):
     for process in six:
         process.stdin.close()
     for process in six:
-        assert process.wait(timeout=60) == 0
+        assert process.wait(timeout=TIMEOUT) == 0
     assert empty_lab.postmasters() == []
 
 
@@ -59,7 +59,7 @@ def test_two_exits_at_the_same_moment_leave_no_server(lab, rounds):
         for process in two:
             process.stdin.close()
         for process in two:
-            assert process.wait(timeout=60) == 0
+            assert process.wait(timeout=TIMEOUT) == 0
         assert lab.postmasters() == []
 
 
@@ -79,7 +79,7 @@ def test_forked_child_that_exits_does_not_stop_the_server(lab):
 def test_forked_child_keeps_the_server_when_its_parent_exits(lab):
     parent = lab.spawn(USER.replace("for line", "import os\nif os.fork():\n    sys.exit()\nfor line", 1))
     heard(parent)
-    assert parent.wait(timeout=60) == 0
+    assert parent.wait(timeout=TIMEOUT) == 0
     assert lab.is_up()
     leave(lab.user())
     assert lab.is_up(), "the child still shares the lock"
@@ -110,7 +110,7 @@ def test_ctrl_c_keeps_the_server_running_for_other_processes(lab):
     assert runner.stdout.readline().startswith("postgresql://")
     other = lab.user()
     os.killpg(runner.pid, signal.SIGINT)
-    assert runner.wait(timeout=60) == 0
+    assert runner.wait(timeout=TIMEOUT) == 0
     assert lab.is_up()
     leave(other)
     assert lab.postmasters() == []
@@ -120,7 +120,7 @@ def test_run_ends_when_somebody_stops_the_server(lab):
     runner = lab.spawn("from example_project.localdb.__main__ import main; raise SystemExit(main(['run']))")
     assert runner.stdout.readline().startswith("postgresql://")
     assert lab.command("stop").stdout == "stopped\n"
-    assert runner.wait(timeout=60) == 0
+    assert runner.wait(timeout=TIMEOUT) == 0
     assert "stopped by somebody else" in runner.stdout.read()
 
 
@@ -130,7 +130,7 @@ def test_run_brings_a_crashed_server_back(lab):
     lab.kill_server()
     until(lab.is_up)
     runner.send_signal(signal.SIGTERM)
-    assert runner.wait(timeout=60) == 0
+    assert runner.wait(timeout=TIMEOUT) == 0
     assert lab.postmasters() == []
 
 
@@ -145,7 +145,7 @@ sys.exit()
 """
     parent = lab.spawn(code)
     heard(parent)
-    assert parent.wait(timeout=60) == 0
+    assert parent.wait(timeout=TIMEOUT) == 0
     assert lab.is_up()
     parent.stdin.close()
     until(lambda: lab.postmasters() == [])

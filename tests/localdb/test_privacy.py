@@ -125,7 +125,7 @@ local.ensure()
     assert tmp_path.stat().st_mode & 0o777 == 0o700
 
 
-@pytest.mark.skipif(ROOT, reason="every folder is root's to give")
+@pytest.mark.skipif(ROOT, reason="needs a user other than root")
 def test_a_socket_folder_owned_by_another_user_is_refused():
 
     with pytest.raises(LocalDatabaseError, match="belongs to somebody else"):

@@ -9,6 +9,7 @@ import pytest
 
 from example_project.localdb import binaries
 from tests.support.localdb import DJANGO, ROOT, Lab, leave
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.thorough
 
@@ -65,7 +66,7 @@ from example_project.localdb import binaries
 binaries.WHEELS = binaries.SYSTEM = ()
 """
     process = empty_lab.spawn(code + DJANGO + "connection.ensure_connection()", PATH=str(tmp_path), LOCALDB_BIN="")
-    err = process.communicate(timeout=60)[1]
+    err = process.communicate(timeout=TIMEOUT)[1]
     last = err.strip().splitlines()[-1]
     assert "ImproperlyConfigured: no PostgreSQL programs found" in last
     assert "DATABASE_URL=postgresql://USER:PASSWORD@HOST:5432/NAME" in last
@@ -180,4 +181,4 @@ def test_full_disk_says_so_at_a_later_start(empty_lab):
 def _in_own_mounts(lab, script):
     start = [sys.executable, "-m", "example_project.localdb", "start"]
     command = ["unshare", "-m", "sh", "-c", script, sys.executable, *start]
-    return subprocess.run(command, env=lab.env, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(command, env=lab.env, capture_output=True, text=True, timeout=TIMEOUT, check=False)

@@ -30,7 +30,7 @@ def test_mistakes_are_reported(configure, options, id_, text):
     assert any(error.id == id_ and text in error.msg for error in run_checks())
 
 
-@pytest.mark.skipif(not HAS_MAILERS, reason="MAILERS is new in Django 6.1")
+@pytest.mark.skipif(not HAS_MAILERS, reason="needs Django 6.1 or later")
 def test_a_mailer_must_name_another_alias(configure, settings):
     settings.DHARA_EMAIL = {"email_backend": "shop.Backend"}
     configure(using=None)

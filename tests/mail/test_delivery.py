@@ -190,7 +190,7 @@ def test_a_worker_whose_backend_wraps_itself_keeps_the_message(smtp, configure):
     assert "would be enqueued again" in Attempt.objects.get().traceback
 
 
-@pytest.mark.skipif(not HAS_MAILERS, reason="MAILERS is new in Django 6.1")
+@pytest.mark.skipif(not HAS_MAILERS, reason="needs Django 6.1 or later")
 def test_a_message_from_before_the_switch_to_mailers_is_delivered(smtp):
     send()
     row = Row.objects.get()

@@ -47,12 +47,12 @@ def test_a_server_that_is_slower_than_the_timeout_gets_at_most_three_copies(crew
     monkeypatch.setattr(smtp, "seconds", 3)
     send()
     crew.start(DJANGO_SETTINGS_MODULE="tests.mail.settings", SMTP_PORT=smtp.port)
-    until(lambda: Row.objects.update(run_at=ago(0)) and Row.objects.get().state == "DEAD", 60, pause=0.3)
+    until(lambda: Row.objects.update(run_at=ago(0)) and Row.objects.get().state == "DEAD", pause=0.3)
     assert "without an answer" in Attempt.objects.latest("id").message
     smtp.seconds = 0
     Row.objects.update(timeout=60)
     revive(Row.objects.get().id)
-    until(lambda: Row.objects.get().state == "COMPLETED", 30)
+    until(lambda: Row.objects.get().state == "COMPLETED")
     assert len(smtp.received) <= 3 + 1
 
 

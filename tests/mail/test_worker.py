@@ -20,9 +20,9 @@ def test_a_password_reset_link_is_delivered_and_then_erased(crew, smtp, client, 
     client.post("/password_reset/", {"email": "ann@example.com"})
     assert (Row.objects.count(), smtp.received) == (1, [])
     worker = crew.start(*flags, DJANGO_SETTINGS_MODULE="tests.mail.settings", SMTP_PORT=smtp.port)
-    [envelope] = until(lambda: smtp.received, 30)
+    [envelope] = until(lambda: smtp.received)
     [link] = re.findall(r"/reset/\S+", parse(envelope).get_content())
     assert client.get(link).url.endswith("/set-password/")
-    until(lambda: (row := Row.objects.get()).state == "COMPLETED" and "private" not in row.payload, 30)
+    until(lambda: (row := Row.objects.get()).state == "COMPLETED" and "private" not in row.payload)
     assert link not in worker.log
     assert LimitKey.objects.exists(), "the worker has applied the rate"

@@ -112,7 +112,7 @@ def ways(words, action, places):
     label, needed = " ".join(words), [RIGHT.get(place.dest, "1") for place in places if place.required]
     if label in ("dhara_pause", "dhara_resume") and action.dest not in ("queues", "function", "limit"):
         needed = [f"--limit={API.name}"]
-    marks = [pytest.mark.versions] if label in SAMPLE else []
+    marks = [pytest.mark.oldest] if label in SAMPLE else []
     if action in places:
         at = places.index(action)
         before = [RIGHT.get(place.dest, "1") for place in places[:at]]
@@ -228,7 +228,7 @@ def amiss(code, out, err):
         yield f"forged {err[:200]!r}"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("command", ["dhara_pause", "dhara_resume"])
 def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
     before = snapshot()
@@ -255,7 +255,7 @@ def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
 )
 def test_commands_with_invalid_options_do_not_start(crew, database, words, code, says):
     command = crew.run(*words)
-    assert command.ends(30) == code
+    assert command.ends() == code
     line = command.log.splitlines()[-1]
     assert says in line
     assert len(line) <= LONGEST_LINE

@@ -26,7 +26,7 @@ from tests.support.rows import WORKER, a_task, ago
 from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 urlpatterns = [path("dhara/", include("django_dhara.metrics.urls"))]
 TOKEN = "a-secret-of-the-operators"

@@ -13,10 +13,9 @@ from textwrap import dedent
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 
 ROOT = Path(__file__).resolve().parents[2]
-TIMEOUT = 60
 
 MANAGE = "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
 SETTINGS = """
@@ -125,7 +124,7 @@ class Shop:
 
     def wait_until_held(self):
         query = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
-        until(lambda: self.sql(query).fetchall(), TIMEOUT)
+        until(lambda: self.sql(query).fetchall())
 
     def let_go(self):
         self.sql("SELECT pg_advisory_unlock_all()")
@@ -136,7 +135,7 @@ class Shop:
         ]
 
     def wait_for(self, orders):
-        until(lambda: {*orders} <= {*self.receipts()}, TIMEOUT)
+        until(lambda: {*orders} <= {*self.receipts()})
 
     def unfinished_in_dhara(self):
         return self.sql("SELECT count(*) FROM dhara_task WHERE finished_at IS NULL").fetchone()[0]

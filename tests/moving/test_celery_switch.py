@@ -6,8 +6,8 @@ from subprocess import TimeoutExpired
 
 import pytest
 
-from tests.moving.shop import TIMEOUT, needs
-from tests.support.polling import until
+from tests.moving.shop import needs
+from tests.support.polling import TIMEOUT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers, needs("django_celery_beat")]
 
@@ -65,11 +65,11 @@ def orders(shop):
 def serve(shop, release, count, previous=None):
     """Replace the web process, as a rolling deploy does, and wait for `count` further orders."""
     web = shop.python(release, WEB)
-    until(lambda: "serving" in web.log.read_text(), TIMEOUT)
+    until(lambda: "serving" in web.log.read_text())
     if previous:
         previous.stop()
     goal = orders(shop) + count
-    until(lambda: orders(shop) >= goal, TIMEOUT)
+    until(lambda: orders(shop) >= goal)
     return web
 
 
@@ -89,7 +89,7 @@ def switch(shop, beat):
 
 def drain(shop, theirs):
     count, scheduled = shop.command("unacked"), shop.step("inspect scheduled")
-    until(lambda: count().output() == "0 0\n", TIMEOUT)
+    until(lambda: count().output() == "0 0\n")
     assert scheduled.child.wait(TIMEOUT) in (0, os.EX_UNAVAILABLE)  # it gives a worker only a second to answer
     stop_celery(theirs)
 
@@ -108,7 +108,7 @@ def go_back(shop, ours):
     assert "2 schedules and 1 task back" in shop.step("--undo").output()
     shop.sql("UPDATE django_celery_beat_clockedschedule SET clocked_time = now()")
     burst, beat = shop.command("--burst"), shop.step("beat")
-    until(lambda: burst().output() and not shop.unfinished_in_dhara(), TIMEOUT)
+    until(lambda: burst().output() and not shop.unfinished_in_dhara())
     shop.wait_for([AFTER])
     beat.stop()
 
@@ -147,13 +147,11 @@ def check_receipts(shop, web, scheduled):
     print(f"{orders(shop)} orders in {took}, longest pause {pause}; {len(by_dhara) - 2} through Dhara")
 
 
-@pytest.mark.timeout(300)
 def test_every_order_gets_one_receipt(start_celery, shop):
     _, web = move_in(shop, start_celery(), 30)
     check_receipts(shop, web, [BEFORE, DURING, IN_CODE])
 
 
-@pytest.mark.timeout(300)
 def test_every_order_gets_one_receipt_when_switching_back_too(start_celery, shop):
     ours, web = move_in(shop, start_celery(), 1500)
     start_celery()

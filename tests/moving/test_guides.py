@@ -7,7 +7,7 @@ from functools import partial
 import django
 import pytest
 
-from tests.moving.shop import TIMEOUT, Process, needs
+from tests.moving.shop import Process, needs
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers]
@@ -122,7 +122,7 @@ def drain(shop, worker, counter, count, stop):
     look = shop.command(counter)
     assert count(look().output()) >= len(NOW) - 1
     shop.let_go()
-    until(lambda: count(look().output()) == 0, TIMEOUT)
+    until(lambda: count(look().output()) == 0)
     shop.wait_for(LATER)
     stop(theirs)
     ours.stop()

@@ -150,7 +150,7 @@ _passed = set()
 
 def _run_tests(copy, tests):
     command = [*PYTEST, "-x", "-n", "0", "-p", "no:randomly", "-rfE", "--tb=line", *tests]
-    run = subprocess.run(command, cwd=copy, env=os.environ | {"IS_SECOND_TRY": ""}, capture_output=True, check=False)
+    run = subprocess.run(command, cwd=copy, capture_output=True, check=False)
     output = (run.stdout + run.stderr).decode(errors="replace")
     if run.returncode == NO_TESTS or re.search("^ERROR: (file or directory )?not found", output, re.MULTILINE):
         return -1, output

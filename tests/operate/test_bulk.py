@@ -16,6 +16,7 @@ from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse, results, sources
 from django_dhara.states import State
+from tests.support.polling import TIMEOUT
 from tests.support.rows import ago, an_attempt, everything, fresh
 from tests.support.search import put
 
@@ -33,7 +34,7 @@ def finish(change, **options):
     raise AssertionError("it never ends")
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_search_is_stored_with_absolute_times(db):
     change = bulk.create("default", "cancel", parse("state:pending before:1h"), reason="a bad deploy", user_name="eve")
     before = change.created_at - timedelta(hours=1)
@@ -56,14 +57,14 @@ def test_bulk_changes_ignore_a_replica_router(db, settings):
     assert finish(bulk.create("default", "revive", parse("")))[0].counts == {"revived": 1}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_arguments_are_checked_before_it_begins(db):
     with pytest.raises(ValueError, match="the priority must be a whole number"):
         bulk.create("default", "change_priority", parse(""), {"priority": "high"})
     assert not BulkChange.objects.exists()
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("gather", [0, 1000])
 @pytest.mark.parametrize("window", [3, 1000])
 def test_all_that_match_are_changed_once_in_batches(db, monkeypatch, gather, window):
@@ -81,7 +82,7 @@ def test_all_that_match_are_changed_once_in_batches(db, monkeypatch, gather, win
     assert bulk.count_remaining("default", change).number == 0
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_what_is_enqueued_after_the_start_is_not_touched(db):
     many(10, State.PENDING)
     change = bulk.create("default", "cancel", parse("state:pending"))
@@ -94,7 +95,7 @@ def test_what_is_enqueued_after_the_start_is_not_touched(db):
     assert {fresh(later).state, fresh(behind_a_slow_clock).state} == {State.PENDING}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_task_that_moves_in_the_index_is_changed_only_once(db):
     many(20, State.PENDING)
     change, _ = finish(bulk.create("default", "snooze", parse("state:pending"), {"seconds": 60}))
@@ -106,7 +107,7 @@ def test_a_task_that_moves_in_the_index_is_changed_only_once(db):
     assert set(Task.objects.values_list("priority", "queue")) == {(9, "mail")}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_attempts_of_deleted_tasks_are_deleted(db):
     for task in many(9, State.COMPLETED):
         an_attempt(task)
@@ -125,7 +126,7 @@ def test_the_summary_counts_what_was_refused_and_what_was_busy(transactional_db,
     assert change.counts == {"revived": 3, "refused": 2, "busy": 1}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_stopped_bulk_change_makes_no_further_step(db):
     many(10)
     change = bulk.create("default", "revive", parse("state:dead"))
@@ -164,7 +165,7 @@ def at_once(number, call):
 
     def one(place):
         try:
-            barrier.wait(20)
+            barrier.wait(TIMEOUT)
             return call(place)
         finally:
             connections.close_all()
@@ -243,7 +244,7 @@ def test_a_copy_of_each_is_made_once_however_often_it_is_asked_for(db):
     assert Task.objects.filter(state=State.PENDING).count() == 12
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_tasks_found_but_not_changed_in_one_step_are_changed_in_the_next(db, monkeypatch):
     monkeypatch.setattr(bulk, "SEARCH_SIZE", 10)
     many(25)
@@ -254,7 +255,7 @@ def test_tasks_found_but_not_changed_in_one_step_are_changed_in_the_next(db, mon
     assert change.counts == {"revived": 25}
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_empty_table_is_done_at_once(db):
     change, steps = finish(bulk.create("default", "cancel", parse("")))
     assert (change.counts, steps) == ({}, 1)
@@ -281,7 +282,7 @@ def options(**days):
     return replace(task_backends["default"].settings, **columns)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_bulk_changes_are_kept_for_the_longest_task_retention(db):
     kept = options(completed=1, canceled=3, dead=2)
     for days, columns in ((2.9, {}), (3.1, {"finished_at": ago(3.1 * 86_400)}), (3.1, {}), (4, {"stopped_at": ago(0)})):
@@ -292,7 +293,7 @@ def test_bulk_changes_are_kept_for_the_longest_task_retention(db):
     assert maintenance.prune_bulk_changes(sql.on("default"), options=options(completed=0, canceled=0, dead=0)) == 1
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_running_bulk_change_is_kept_for_a_day_with_zero_retention(db):
     many(3)
     change = bulk.create("default", "revive", parse("state:dead"))

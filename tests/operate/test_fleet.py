@@ -13,9 +13,10 @@ from django_dhara.operate import fleet, tasks
 from django_dhara.operate.fleet import Status
 from django_dhara.states import State
 from tests.support.minutes import a_minute
+from tests.support.polling import TIMEOUT
 from tests.support.rows import a_task, ago, ahead
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def a_worker(**columns):
@@ -76,7 +77,7 @@ def test_a_worker_is_asked_once_until_it_answers(frozen_clock):
 def test_concurrent_requests_create_one_command(commits, callers):
     worker = a_worker()
     both = [caller.start(fleet.send_command, "default", Command.Verb.DRAIN, [worker.pk]) for caller in callers(2)]
-    assert sorted(len(one.result(20)) for one in both) == [0, 1]
+    assert sorted(len(one.result(TIMEOUT)) for one in both) == [0, 1]
     assert Command.objects.count() == 1
 
 
@@ -100,7 +101,7 @@ def test_concurrent_pauses_make_one_change(commits, callers):
     for paused in (True, False):
         change = {"paused": paused, "backend": "default", "database": "default"}
         both = [caller.start(tasks.set_paused, "mail", **change) for caller in two]
-        assert sorted(one.result(20) is None for one in both) == [False, True]
+        assert sorted(one.result(TIMEOUT) is None for one in both) == [False, True]
     assert Queue.objects.get().paused_at is None
 
 

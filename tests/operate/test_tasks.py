@@ -20,6 +20,7 @@ from django_dhara.signals import task_canceled, task_committed
 from django_dhara.states import State
 from example_project.localdb.place import PROJECT
 from tests.app.tasks import add
+from tests.support.polling import TIMEOUT
 from tests.support.rows import a_task, fresh
 
 pytestmark = pytest.mark.versions
@@ -134,7 +135,7 @@ def test_urls_without_the_installed_app_explain_the_fix(tmp_path, module, needs)
     )
     env = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{PROJECT}"}
     words = [sys.executable, "-c", WITHOUT_THE_APP]
-    done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1].endswith("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 

@@ -6,7 +6,7 @@ from django_dhara import cancel
 from django_dhara.run import process_executor
 from tests.support.children import lives, where
 from tests.support.commands import ask
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("both_start_methods")]
 
@@ -24,7 +24,7 @@ def test_a_suspect_runs_in_a_child_process_and_can_be_canceled(crew, database, n
 @pytest.mark.parametrize(("name", "line"), [("nap", "time.sleep(seconds)"), ("anap", "await asyncio.sleep(seconds)")])
 def test_a_suspect_shows_its_stack_and_is_killed_at_its_timeout(crew, database, name, line):
     crew.start()
-    task = database.add(name, "here", 30.0, timeout=2.5, max_attempts=1, lost=1)
+    task = database.add(name, "here", NEVER, timeout=2.5, max_attempts=1, lost=1)
     until(lambda: database.effects("here") == 1)
     told = ask(database, task)
     assert told["where"].startswith("child process")
@@ -38,7 +38,7 @@ def test_extra_children_exit(transactional_db, monkeypatch, reason):
     failures = []
     pool = process_executor.ProcessExecutor(0, print, None, wake=lambda: None, fail=failures.append)
     assert pool.start_extra_children(2)
-    until(lambda: len(pool.children) == 2, 60)
+    until(lambda: len(pool.children) == 2)
     assert (pool.is_ready, pool.slots) == (False, 0)
     pids = pool.children
     monkeypatch.setattr(process_executor, "EXTRA_IDLE_SECONDS", 0) if reason == "idle" else pool.close()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
@@ -10,8 +10,10 @@ pytestmark = pytest.mark.thorough
 @pytest.mark.versions
 def test_coroutines_run_side_by_side(crew, database):
     crew.start("--concurrency", "1")
-    tasks = [database.add("anap", f"nap {n}", 1.0) for n in range(30)]
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 30, 10)
+    for _ in range(30):
+        database.add("anap", "nap", NEVER)
+    until(lambda: database.effects("nap") == 30)
+    assert database.states() == {"RUNNING"}
 
 
 def test_async_concurrency_limits_running_coroutines(crew, database):
@@ -34,13 +36,13 @@ def test_coroutines_and_plain_functions_do_not_wait_for_each_other(crew, databas
     plain = database.add("hold", "plain", str(tmp_path / "go"))
     until(lambda: database.effects("plain") == 1)
     coroutine = database.add("acount", "coroutine")
-    until(lambda: database.states(coroutine) == ["COMPLETED"], 5)
-    long = database.add("anap", "long", 60.0)
+    until(lambda: database.states(coroutine) == ["COMPLETED"])
+    long = database.add("anap", "long", NEVER)
     until(lambda: database.effects("long") == 1)
     (tmp_path / "go").touch()
-    until(lambda: database.states(plain) == ["COMPLETED"], 5)
+    until(lambda: database.states(plain) == ["COMPLETED"])
     another = database.add("count", "another")
-    until(lambda: database.states(another) == ["COMPLETED"], 5)
+    until(lambda: database.states(another) == ["COMPLETED"])
     assert database.states(long) == ["RUNNING"]
 
 
@@ -52,9 +54,9 @@ def test_a_sync_orm_call_in_a_coroutine_fails_with_a_clear_error(crew, database)
 
 
 def test_many_coroutines_that_time_out_together_do_not_stop_the_worker(crew, database):
-    tasks = [database.add("anap", f"nap {number}", 60, timeout=1, max_attempts=1) for number in range(30)]
+    tasks = [database.add("anap", f"nap {number}", NEVER, timeout=1, max_attempts=1) for number in range(30)]
     worker = crew.start("--burst", DHARA_MAX_ABANDONED="1")
-    assert worker.ends(30) == 0, worker.log
+    assert worker.ends() == 0, worker.log
     assert database.states(*tasks) == ["DEAD"] * 30
 
 
@@ -95,7 +97,7 @@ def test_connections_of_coroutines_are_closed(crew, database, count):  # J15
         most = max(most, database.clients())
         return database.states() == {"COMPLETED"}
 
-    until(ends, 100)
+    until(ends)
     assert most - before <= 8 + 2
     until(lambda: database.clients() <= before)
     assert database.effects("orm") == len(tasks)
@@ -103,21 +105,21 @@ def test_connections_of_coroutines_are_closed(crew, database, count):  # J15
 
 def test_one_slow_query_does_not_hold_up_other_coroutines(crew, database):  # J16
     crew.start()
-    tasks = [database.add("asleep_in_database", 1.0) for _ in range(10)]
-    until(lambda: database.effects("query") == 10)
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 10, 5)
+    for _ in range(10):
+        database.add("asleep_in_database", NEVER)
+    until(lambda: database.clients("wait_event = 'PgSleep'") == 10)
 
 
 def test_a_canceled_coroutine_ends_at_once(crew, database):
     worker = crew.start()
-    task = database.add("anap", "once", 60.0)
+    task = database.add("anap", "once", NEVER)
     until(lambda: database.effects("once") == 1)
     database.rows("UPDATE dhara_task SET cancel_requested_at = now()")
     database.rows(
         "INSERT INTO dhara_command (worker_id, verb, argument) SELECT worker_id, 'CANCEL',"
         " jsonb_build_object('task', id, 'lease', lease) FROM dhara_task"
     )
-    until(lambda: database.states(task) == ["CANCELED"], 5)
+    until(lambda: database.states(task) == ["CANCELED"])
     assert database.value("SELECT answer FROM dhara_command") == "told"
     assert worker.lives
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from django_dhara import cancel
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
 OF_FUNCTIONS = "application_name NOT LIKE 'dhara%%' AND backend_start > (SELECT min(started_at) FROM dhara_worker)"
-ONE = {"DHARA_ASYNC_CONNECTIONS": 1, "DHARA_ASYNC_CONNECTION_WAIT_SECONDS": 600}
+ONE = {"DHARA_ASYNC_CONNECTIONS": 1, "DHARA_ASYNC_CONNECTION_WAIT_SECONDS": NEVER}
 POOL = {"DHARA_TEST_DATABASE": json.dumps({"OPTIONS": {"pool": {"min_size": 0, "max_size": 3}}})}
 
 
@@ -33,7 +33,7 @@ class Scene:
 
     def reaches(self, gate, count=1):
         path = Path(f"{self._folder / gate}.arrived")
-        until(lambda: path.exists() and path.stat().st_size == count, 20)
+        until(lambda: path.exists() and path.stat().st_size == count)
 
     def open(self, gate):
         (self._folder / gate).touch()
@@ -43,7 +43,7 @@ class Scene:
         return self._database.task(task)["state"]
 
     def all_complete(self):
-        until(lambda: self._database.states() <= {"COMPLETED", "DEAD"}, 30)
+        until(lambda: self._database.states() <= {"COMPLETED", "DEAD"})
         assert self._database.rows("SELECT message FROM dhara_attempt") == []
 
     def lets_waiters_check(self):
@@ -98,12 +98,12 @@ def test_coroutines_take_turns_behind_a_pooler(crew, scene, pooler):
 
 @pytest.mark.slow
 def test_400_coroutines_complete_at_their_first_attempt_with_10_connections(crew, database, scene):
-    crew.start(DHARA_ASYNC_CONNECTIONS=10, DHARA_LEASE_SECONDS=30)
+    crew.start(DHARA_ASYNC_CONNECTIONS=10)
     with database.connection.transaction():
         for (pk,) in database.rows("INSERT INTO app_book (reads) SELECT 0 FROM generate_series(1, 400) RETURNING id"):
             scene.add("sleeps", pk, 5)
     counts = []
-    until(lambda: counts.append(database.clients(OF_FUNCTIONS)) or database.states() <= {"COMPLETED", "DEAD"}, 90)
+    until(lambda: counts.append(database.clients(OF_FUNCTIONS)) or database.states() <= {"COMPLETED", "DEAD"})
     duration = database.value("SELECT max(finished_at) - min(run_at) FROM dhara_task")
     print(f"{duration}, at most {max(counts)} connections in {len(counts)} samples")
     scene.all_complete()

@@ -48,7 +48,7 @@ def ended(database, how):
 
 def goes_on(database, left):
     """Wait until at most `left` tasks are unfinished."""
-    until(lambda: database.value(UNFINISHED) <= left, 60)
+    until(lambda: database.value(UNFINISHED) <= left)
 
 
 @pytest.mark.quick
@@ -59,7 +59,7 @@ def test_effects_commit_once_when_workers_are_killed(crew, database, way):
         workers = [crew.start(*WAYS[way], **ENV) for _ in range(2)]
         goes_on(database, left)
         for worker in workers:
-            worker.kill()
+            crew.rescue(worker)
     crew.start(*WAYS[way], **ENV)
     goes_on(database, 0)
     assert ended(database, "LOST") > 0
@@ -99,6 +99,7 @@ def test_effects_commit_once_when_the_server_crashes(server_crew, server, way):
     assert all(worker.lives for worker in workers)
 
 
+@pytest.mark.lease(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_effects_commit_once_when_frozen_workers_lose_their_leases(crew, database, way):
@@ -114,7 +115,7 @@ def test_effects_commit_once_when_frozen_workers_lose_their_leases(crew, databas
         zombie.signal(signal.SIGSTOP)
         # Its children keep running, and might complete all its tasks before the leases expired by themselves.
         database.rows(expire, crew.id_of(zombie))
-        until(lambda lost=lost: ended(database, "LOST") > lost, 30)
+        until(lambda lost=lost: ended(database, "LOST") > lost)
         zombie.signal(signal.SIGCONT)
     goes_on(database, 0)
     agrees(database, completed=24)
@@ -143,6 +144,7 @@ def altered(database):
     database.rows(f"ALTER DATABASE {name} RESET ALL")
 
 
+@pytest.mark.lease(2)
 @pytest.mark.parametrize("way", ["threads", pytest.param("processes", marks=SLOW)])
 @pytest.mark.parametrize(
     "level", ["repeatable read", pytest.param("serializable", marks=SLOW)], ids=["repeatable", "serializable"]

@@ -53,7 +53,7 @@ def test_a_function_with_an_unstorable_result_runs_once_and_completes(crew, data
     assert set(STORED) == set(_RETURNED)
     tasks = {what: add(database, function, what) for what in STORED}
     worker = crew.start()
-    until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks), 30)
+    until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks))
     assert {what: result_of(database, task) for what, task in tasks.items()} == STORED
     assert {what: database.effects(what) for what in tasks} == dict.fromkeys(tasks, 1)
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
@@ -252,14 +252,13 @@ def test_an_unreadable_command_is_answered_and_the_worker_keeps_running(crew, da
 
 @pytest.mark.slow
 def test_large_payloads_do_not_leak_memory(crew, database):  # E14
-    # With the tests' short lease, a statement gets 0.6 s, and a row that takes longer to load is postponed.
-    worker, size, megabytes = crew.start("--concurrency", "1", DHARA_LEASE_SECONDS=30), 10_000_000, []
+    worker, size, megabytes = crew.start("--concurrency", "1"), 10_000_000, []
     assert size > task_backends["default"].settings.max_payload_bytes, "an enqueue would take it"
     payload = "jsonb_build_object('args', jsonb_build_array(repeat('x', %s)), 'kwargs', '{}'::jsonb)"
     for n in range(12):
         task = add(database, "measure", run_at="2999-01-01")
         database.rows(f"UPDATE dhara_task SET payload = {payload}, run_at = now() WHERE id = %s", size + n, task)
-        until(lambda task=task: database.states(task) == ["COMPLETED"], 30)
+        until(lambda task=task: database.states(task) == ["COMPLETED"])
         assert result_of(database, task) == str(size + n)
         megabytes.append(worker.megabytes)
     assert megabytes[-1] - megabytes[3] < 3 * size / 1e6, megabytes  # a leak in the last eight rows would be 80 MB
@@ -298,6 +297,7 @@ def test_names_and_messages_cannot_forge_log_lines(crew, database):  # K11
     assert "\x1b" not in log
 
 
+@pytest.mark.lease(2)
 def test_a_task_that_is_too_slow_to_read_does_not_block_other_tasks(crew, database):
     """Numbers such as 1e100000 are small in storage but long as text: 200 MB in total here."""
     giant = add(database, "receive", "giant", priority=5)
@@ -311,7 +311,7 @@ def test_a_task_that_is_too_slow_to_read_does_not_block_other_tasks(crew, databa
     )
     neighbours = [add(database, "receive", "neighbour") for _ in range(3)]
     worker = crew.start()
-    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 3, 90)
+    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 3)
     worker.says(f"Task {giant} (tests.app.awkward.receive) cannot be read")
     assert database.states(giant) == ["PENDING"]
     assert lives(worker)

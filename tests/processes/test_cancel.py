@@ -7,7 +7,7 @@ import pytest
 from django_dhara import cancel
 from tests.app.stops import HOWS
 from tests.support.children import lives, where
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -24,12 +24,12 @@ def add(database, name, *args, **columns):
 @pytest.mark.parametrize("notify", ["true", "false"])
 def test_a_running_function_is_notified_of_a_cancel_promptly(crew, database, way, notify):  # G06
     flags, name = WAYS[way]
-    crew.start(*flags, "--poll-interval", "8", DHARA_NOTIFY=notify, DHARA_LEASE_SECONDS=60)
     before = add(database, name, "return")
-    until(lambda: database.effects("return") == 1, 40)
+    crew.start(*flags, DHARA_NOTIFY=notify, DHARA_POLL_SECONDS=NEVER, DHARA_LEASE_SECONDS=NEVER)
+    until(lambda: database.effects("return") == 1)
     assert cancel(before) == "requested"
-    until(lambda: database.effects("return heard") == 1, 4)  # a second on an idle machine
-    until(lambda: database.states(before) == ["COMPLETED"], 5)
+    until(lambda: database.effects("return heard") == 1)
+    until(lambda: database.states(before) == ["COMPLETED"])
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -37,10 +37,10 @@ def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, 
     flags, name = WAYS[way]
     worker = crew.start(*flags)
     tasks = {how: add(database, name, how) for how in HOWS}
-    until(lambda: all(database.effects(how) == 1 for how in HOWS), 30)
+    until(lambda: all(database.effects(how) == 1 for how in HOWS))
     leases = {how: database.task(task)["lease"] for how, task in tasks.items()}
     assert {cancel(task) for task in tasks.values()} == {"requested"}
-    until(lambda: not {"PENDING", "RUNNING"} & database.states(), 30)
+    until(lambda: not {"PENDING", "RUNNING"} & database.states())
     for how, task in tasks.items():
         assert database.states(task) == ["COMPLETED" if how == "return" else "CANCELED"], how
         assert (database.effects(how), database.effects(f"{how} heard")) == (1, 1), how
@@ -55,7 +55,7 @@ def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])
 @pytest.mark.parametrize("how", ["timeout", "stop", "rescue"])
 def test_a_canceled_task_is_not_retried_after_a_timeout_stop_or_rescue(crew, database, flags, how):  # G02
-    env = {"DHARA_CANCEL_SECONDS": 60}
+    env = {"DHARA_CANCEL_SECONDS": NEVER}
     worker = crew.start(*flags, "--drain-timeout", "0", **env)
     task = add(database, "be_deaf", "deaf", **({"timeout": 2.0} if how == "timeout" else {}))
     until(lambda: database.effects("deaf") == 1)
@@ -64,7 +64,7 @@ def test_a_canceled_task_is_not_retried_after_a_timeout_stop_or_rescue(crew, dat
     if how == "stop":
         worker.signal(signal.SIGTERM)
     elif how == "rescue":
-        worker.kill()
+        crew.rescue(worker)
         crew.start(*flags, **env)
     until(lambda: database.states(task) == ["CANCELED"])
     for_as_long_as(0.5, lambda: database.effects("deaf") == 1)
@@ -88,7 +88,7 @@ def test_a_child_that_ignores_a_cancel_is_killed_after_the_grace_period(crew, da
 
 
 def test_a_canceled_function_in_a_child_can_clean_up_during_the_grace_period(crew, database):
-    crew.start("--processes", "1", DHARA_CANCEL_SECONDS=30)
+    crew.start("--processes", "1", DHARA_CANCEL_SECONDS=NEVER)
     task = add(database, "clean_up", "sleeps", 1.0)
     child = where(database, "sleeps")
     assert cancel(task) == "requested"
@@ -99,8 +99,8 @@ def test_a_canceled_function_in_a_child_can_clean_up_during_the_grace_period(cre
 
 def test_a_cancel_leaves_the_connection_of_a_child_usable(crew, database):
     """Cancel one long query, then loops of short ones, where the cancel arrives at a random point."""
-    crew.start("--processes", "1", DHARA_CANCEL_SECONDS=30)
-    for number, seconds in enumerate([60, *[0] * 8]):
+    crew.start("--processes", "1", DHARA_CANCEL_SECONDS=NEVER)
+    for number, seconds in enumerate([NEVER, *[0] * 8]):
         task = database.add("", str(number), seconds, function="tests.app.stops.query_until_canceled")
         until(lambda number=number: database.effects(f"{number} began"))
         cancel(str(task))

@@ -31,7 +31,7 @@ def relay(*queues):
 
 @task
 def relay_to_stopped_worker(path):
-    until(Path(path).exists, 60)
+    until(Path(path).exists)
     relay.using(queue_name="mail").enqueue()
 
 
@@ -46,11 +46,11 @@ def test_each_group_has_its_own_worker_and_no_queue_is_left_out(crew, database, 
         database.add("hold", "video", str(tmp_path / "done"), queue="video")
     flags = ("--processes=2", "--name=box", f"--heartbeat-file={tmp_path}/beat")
     command = crew.run("dhara_worker", *flags, DHARA_CAPACITY="video:processes=1; mail,sms:threads=3", **REAL)
-    until(lambda: database.effects("video"), 60)
+    until(lambda: database.effects("video"))
     plot.enqueue(), database.add("count", "other", queue="other")
-    until(lambda: database.effects("plot") and database.effects("other"), 60)
+    until(lambda: database.effects("plot") and database.effects("other"))
     assert database.effects("video") == 1
-    until(lambda: database.rows(WORKERS)[0][-1] > 1, 60, what="the second child, which does not count while it is late")
+    until(lambda: database.rows(WORKERS)[0][-1] > 1, what="the second child, which does not count while it is late")
     assert database.rows(WORKERS) == [
         ("box/default", [], ["video", "mail", "sms"], 2),
         ("box/default/mail+sms", ["mail", "sms"], [], 3),
@@ -60,16 +60,16 @@ def test_each_group_has_its_own_worker_and_no_queue_is_left_out(crew, database, 
     os.kill(database.value("SELECT pid FROM dhara_worker WHERE name ~ 'mail'"), signal.SIGTERM)
     command.says("Starting a new worker for 'default/mail+sms'")
     (tmp_path / "done").touch()
-    assert command.stop(60) == 0
+    assert command.stop() == 0
     assert "pyplot" not in command.log
 
 
 def test_a_burst_runs_a_task_that_became_ready_after_its_worker_had_exited(crew, database, tmp_path):
     relay_to_stopped_worker.enqueue(str(tmp_path / "stopped"))
     command = crew.run("dhara_worker", "--burst", "--capacity", "mail:threads=1", **REAL)
-    until(lambda: database.rows("SELECT 1 FROM dhara_worker WHERE name ~ 'mail' AND stopped_at IS NOT NULL"), 60)
+    until(lambda: database.rows("SELECT 1 FROM dhara_worker WHERE name ~ 'mail' AND stopped_at IS NOT NULL"))
     (tmp_path / "stopped").touch()
-    assert command.ends(90) == 0
+    assert command.ends() == 0
     assert database.effects("relay") == 1
 
 

@@ -50,11 +50,12 @@ def test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot(crew, datab
     [child] = children_of(worker)
     until(lambda: database.states(task) == ["DEAD"])
     after = database.add("add", 1, 1)
-    until(lambda: not lives(child) and database.states(after) == ["COMPLETED"], 5)
+    until(lambda: not lives(child) and database.states(after) == ["COMPLETED"])
     assert database.history(task) == ["TIMED_OUT"]
     assert worker.stop() == 0
 
 
+@pytest.mark.lease(2)
 def test_leases_are_renewed_while_a_child_holds_the_gil(crew, database):
     crew.start("--processes", "1")
     other = crew.start("--processes", "1")
@@ -111,7 +112,7 @@ def test_no_child_outlives_a_killed_worker(worker, database, args):
     [child] = children_of(worker)
     until(lambda: lives(child))
     os.kill(worker.pid, signal.SIGKILL)  # the worker alone, not its group
-    until(lambda: not lives(child), 10)
+    until(lambda: not lives(child))
 
 
 @pytest.mark.versions
@@ -144,7 +145,7 @@ def test_a_canceled_function_is_interrupted_without_killing_its_child(worker, da
     child = where(database, "asleep")
     worker_id = database.task(task)["worker_id"]
     cancel(database, task, worker_id)
-    until(lambda: database.states(task) == ["CANCELED"], 4)
+    until(lambda: database.states(task) == ["CANCELED"])
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"])
     assert where(database, "after") == child  # the child was not killed
@@ -262,7 +263,7 @@ def test_the_worker_exits_with_a_reason_if_children_cannot_start(crew, database,
 def test_a_burst_waits_for_its_children(crew, database):
     tasks = [database.add("add", n, 0) for n in range(5)]
     worker = crew.run("dhara_worker", "--processes", "2", "--burst")
-    assert worker.ends(30) == 0
+    assert worker.ends() == 0
     assert database.states(*tasks) == ["COMPLETED"] * 5
 
 

@@ -66,7 +66,7 @@ class Batches:
         Path(f"{self.path}.go").touch()
 
     def wait_until_done(self, tasks):
-        until(lambda: set(self.database.states(*tasks)) == {"COMPLETED"}, 30)
+        until(lambda: set(self.database.states(*tasks)) == {"COMPLETED"})
 
     def assert_unharmed(self, tasks):
         self.wait_until_done(tasks)

@@ -35,7 +35,7 @@ def test_a_function_that_constantly_reports_progress_is_still_notified(crew, dat
         cancel(database, task, crew.id_of(worker))
     else:
         worker.signal(signal.SIGTERM)
-    until(lambda: database.effects("talks was told") == 1, 5)
+    until(lambda: database.effects("talks was told") == 1)
 
 
 @pytest.mark.versions
@@ -69,7 +69,7 @@ def test_a_function_that_reports_progress_and_ignores_a_cancel_is_killed(crew, d
     task = add(database, "chatter_deaf", "talks")
     child = where(database, "talks")
     cancel(database, task, crew.id_of(worker))
-    until(lambda: database.states(task) == ["CANCELED"], 15)
+    until(lambda: database.states(task) == ["CANCELED"])
     until(lambda: not lives(child))
 
 
@@ -91,8 +91,8 @@ def test_idle_children_that_are_killed_again_and_again_are_replaced(crew, databa
             os.kill(victim, signal.SIGKILL)
         until(lambda victim=victim: not lives(victim))
         task = database.add("count", f"round {n}")
-        until(lambda task=task: database.states(task) == ["COMPLETED"], 5)
-        until(lambda: sum(map(lives, children_of(worker))) == 2, 10)
+        until(lambda task=task: database.states(task) == ["COMPLETED"])
+        until(lambda: sum(map(lives, children_of(worker))) == 2)
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
 
 
@@ -106,7 +106,7 @@ def test_a_child_that_cannot_be_started_now_is_started_later(crew, database):
     for_as_long_as(0.6, lambda: not children_of(worker))
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, limits)
     task = database.add("count", "second")
-    until(lambda: database.states(task) == ["COMPLETED"], 10)
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
 def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
@@ -118,13 +118,13 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
     )
     worker = crew.start("--processes", "2", prefix=["env"], PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
     try:
-        worker.says("of 2 child processes ready", seconds=20)  # the line appears once, when the first child is late
+        worker.says("of 2 child processes ready")  # the line appears once, when the first child is late
         until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 0)
         wanted = checks.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
-        until(lambda: not checks.check_worker(on("default"), ["default"], wanted).is_good, 5)
+        until(lambda: not checks.check_worker(on("default"), ["default"], wanted).is_good)
     finally:
         go.touch()  # or the children would outlive the test
-    until(lambda: checks.check_worker(on("default"), ["default"], wanted).is_good, 30)
+    until(lambda: checks.check_worker(on("default"), ["default"], wanted).is_good)
     until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 2)
 
 
@@ -139,8 +139,8 @@ def test_a_function_that_corrupts_the_pipe_does_not_affect_other_tasks(crew, dat
     task = add(database, how, "garbles", max_attempts=1)
     until(lambda: database.effects("garbles") == 1)
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 10)
-    until(lambda: database.states(task)[0] in ("DEAD", "COMPLETED"), 10)
+    until(lambda: database.states(after) == ["COMPLETED"])
+    until(lambda: database.states(task)[0] in ("DEAD", "COMPLETED"))
     assert worker.stop() == 0
 
 
@@ -150,7 +150,7 @@ def test_a_hung_import_times_out_and_frees_its_slot(crew, database):
     until(lambda: database.states(task) == ["RUNNING"])
     until(lambda: database.states(task) == ["DEAD"])
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 10)
+    until(lambda: database.states(after) == ["COMPLETED"])
 
 
 def test_signals_and_alarms_that_a_function_leaves_do_not_reach_the_next(crew, database):
@@ -172,7 +172,7 @@ def test_subprocesses_of_a_function_are_killed_with_it(crew, database, tmp_path)
     helper = int((tmp_path / "pid").read_text())
     assert lives(helper)
     until(lambda: database.states(task) == ["DEAD"])
-    until(lambda: not lives(helper), 5)
+    until(lambda: not lives(helper))
 
 
 def test_subprocesses_of_a_function_do_not_inherit_the_connections_to_the_worker(crew, database):
@@ -227,7 +227,7 @@ def test_a_connection_opened_during_child_startup_is_also_reset_between_runs(cre
 def test_children_share_no_session(crew, database, asks_at_start):  # J03
     crew.start("--processes", "3", **asks_at_start)
     tasks = [database.add("queries", 5, 1000) for _ in range(60)]
-    until(lambda: set(database.states(*tasks)) == {"COMPLETED"}, 30)
+    until(lambda: set(database.states(*tasks)) == {"COMPLETED"})
 
 
 def test_a_function_that_a_new_child_cannot_find_is_left_to_other_workers(crew, database, tmp_path):
@@ -246,11 +246,12 @@ def test_a_function_that_a_new_child_cannot_find_is_left_to_other_workers(crew, 
     assert "None It is left" not in worker.log
 
 
+@pytest.mark.deadline
 def test_an_idle_worker_with_children_stops_at_once(crew, database):
     worker = crew.start("--processes", "2")
     until(lambda: len(children_of(worker)) == 2)
     where_after(database, "ready")
-    assert worker.stop(STOP_SECONDS / 2) == 0  # so no child has waited for one of its time limits
+    assert worker.stop(within=STOP_SECONDS / 2) == 0  # so no child has waited for one of its time limits
 
 
 def test_the_next_task_runs_after_a_child_is_killed_for_a_timeout(crew, database):
@@ -273,12 +274,11 @@ def test_a_child_is_replaced_after_max_tasks_per_child(crew, database):
 
 
 @pytest.mark.slow
-@pytest.mark.alone  # the worker starts several new interpreters in a row before it gives up
 def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\nif 'dhara-child' in sys.orig_argv:\n"
         "    import django_dhara\n    django_dhara.__version__ = '99'\n" + NO_SPLIT
     )
     worker = crew.run("dhara_worker", "--processes", "1", prefix=["env"], PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
-    worker.says("Restart this worker if the code has changed.", seconds=30)
+    worker.says("Restart this worker if the code has changed.")
     assert worker.ends() == 1

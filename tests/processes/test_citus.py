@@ -68,7 +68,7 @@ def citus():
             database.rows(statement)
         words = [sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
         migrate = Process(words, coordinator.folder / "migrate.log", **coordinator.env)
-        assert migrate.ends(90) == 0, migrate.log
+        assert migrate.ends() == 0, migrate.log
         for statement in (
             "GRANT USAGE ON SCHEMA shop TO shop",
             "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA shop TO shop",
@@ -117,7 +117,7 @@ def run_every_kind(crew, *flags):
     call(crew, "enqueue_every_kind")
     worker = crew.start(*flags)
     scheduled = "SELECT count(*) FROM app_parcel WHERE owner = 'schedule'"
-    until(lambda: database.value(scheduled) and database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.value(scheduled) and database.states() == {"COMPLETED"})
     assert worker.stop() == 0
     written = writes(database)
     assert written.pop("schedule") >= 1

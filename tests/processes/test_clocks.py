@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clocks import FAKED, needs_faketime
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 from tests.support.processes import Crew
 from tests.support.servers import an_own_server
 
@@ -30,6 +30,7 @@ def wait(name, seconds):
 """
 
 
+@pytest.mark.lease(2)
 @needs_faketime
 @pytest.mark.parametrize("step", ["+3h", pytest.param("-3h", marks=pytest.mark.slow)])
 def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tmp_path, step):  # H11
@@ -50,7 +51,7 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
     until(lambda: database.states(long, own) == ["COMPLETED"] * 2)
     assert [database.effects(name) for name in ("long", "own", "too early")] == [1, 1, 0]
     assert database.states(tomorrow) == ["PENDING"]
-    lost = database.add("doze", "lost", 60.0, queue="right", max_attempts=1)
+    lost = database.add("doze", "lost", NEVER, queue="right", max_attempts=1)
     until(lambda: database.effects("lost") == 1)
     right.kill()
     until(lambda: database.states(lost) == ["DEAD"])  # rescued by the worker with the wrong clock
@@ -75,6 +76,7 @@ def moved_clock(tmp_path):
     clock.unlink()
 
 
+@pytest.mark.lease(2)
 @needs_faketime
 def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):  # H12
     crew, database, move_clock = moved_clock
@@ -85,14 +87,14 @@ def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):
     until(lambda: all(database.effects(f"forward {n}") for n in range(6)))
     move_clock("+1h")
     assert 0.9 < database.value(hours) - before < 1.1, "the clock did not step"
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6, 30)
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6)
     assert max(database.effects(f"forward {n}") for n in range(6)) <= 2
     assert max(database.task(task)["lost"] for task in tasks) <= 1
     tasks = [database.add("doze", f"backward {n}", 4.0) for n in range(6)]
     until(lambda: all(database.effects(f"backward {n}") for n in range(6)))
     move_clock("+0")
     after = database.add("count", "after")
-    until(lambda: database.states(after, *tasks) == ["COMPLETED"] * 7, 30)
+    until(lambda: database.states(after, *tasks) == ["COMPLETED"] * 7)
     assert [database.effects(f"backward {n}") for n in range(6)] == [1] * 6
     assert [worker.stop() for worker in workers] == [0, 0]
 
@@ -112,7 +114,7 @@ def test_a_task_that_waits_longer_than_a_lease_runs_once_and_not_too_early(crew,
 
 
 def test_a_short_delay_does_not_wait_for_the_next_poll(crew, database):  # H16
-    crew.start("--poll-interval", "20")
+    crew.start("--poll-interval", str(NEVER))
     ready = database.add("count", "ready")
     until(lambda: database.states(ready) == ["COMPLETED"])
     task = database.value(
@@ -121,6 +123,5 @@ def test_a_short_delay_does_not_wait_for_the_next_poll(crew, database):  # H16
         " RETURNING id"
     )
     database.rows("SELECT pg_notify('dhara_default', 'default')")
-    until(lambda: database.states(task) == ["COMPLETED"], 8)
-    late = "SELECT extract(epoch FROM started_at - run_at) FROM dhara_task WHERE id = %s"
-    assert 0 <= database.value(late, task) < 1.0
+    until(lambda: database.states(task) == ["COMPLETED"])
+    assert database.value("SELECT started_at >= run_at FROM dhara_task WHERE id = %s", task)

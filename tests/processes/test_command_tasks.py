@@ -4,6 +4,7 @@ import pytest
 
 from django_dhara.errors import TaskFailed
 from tests.app.listed_commands import rehearse
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.thorough
 
@@ -13,8 +14,8 @@ def test_a_worker_runs_commands(crew, flags):
     printing, exiting = rehearse.enqueue("a", then="print"), rehearse.enqueue("b", then="exit")
     failing = rehearse.enqueue("c", then="exit", code=3)
     worker = crew.start(*flags, DJANGO_SETTINGS_MODULE="tests.app.with_commands")
-    assert (printing.wait(30), exiting.wait(30)) == ("a\nout\nerr \ufffd\ufffd\n", "b\n")
+    assert (printing.wait(TIMEOUT), exiting.wait(TIMEOUT)) == ("a\nout\nerr \ufffd\ufffd\n", "b\n")
     with pytest.raises(TaskFailed):
-        failing.wait(30)
+        failing.wait(TIMEOUT)
     assert "rehearse exited with code 3.\nThe output of rehearse ended with:\nc" in failing.errors[0].traceback
     worker.says("from another thread")

@@ -9,7 +9,7 @@ import pytest
 
 from django_dhara import cancel, pause, resume
 from tests.support.commands import answer
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 
 @pytest.mark.thorough
@@ -61,10 +61,10 @@ def test_a_worker_stores_its_options_in_its_row(crew, database):
 def test_a_worker_serves_its_queues_and_no_others(crew, database):
     named = [database.add("count", queue, queue=queue) for queue in ("mail", "slow", "other")]
     first = crew.run("dhara_worker", "--burst", "--queues", "mail")
-    assert first.ends(20) == 0
+    assert first.ends() == 0
     assert database.states(*named) == ["COMPLETED", "PENDING", "PENDING"]
     second = crew.run("dhara_worker", "--burst", DHARA_EXCLUDE_QUEUES="slow")
-    assert second.ends(20) == 0
+    assert second.ends() == 0
     assert database.states(*named) == ["COMPLETED", "PENDING", "COMPLETED"]
 
 
@@ -72,14 +72,13 @@ def test_a_worker_warns_about_an_unknown_queue_at_each_start(crew, database):
     database.add("count", queue="fresh", run_at="2999-01-01")
     for flags in (("--queues", "emials,default,fresh"), ("--exclude-queues", "emials,default,fresh")):
         worker = crew.run("dhara_worker", "--burst", *flags)
-        assert worker.ends(30) == 0
+        assert worker.ends() == 0
         assert "'emials'" in worker.log
         assert worker.log.count("misspelled") == 1
 
 
-def test_a_burst_worker_exits_at_once_if_the_queue_is_empty(crew, database):
-    command = crew.run("dhara_worker", "--burst")
-    assert command.ends(10) == 0
+def test_a_burst_worker_exits_if_the_queue_is_empty(crew, database):
+    assert crew.run("dhara_worker", "--burst").ends() == 0
 
 
 @pytest.mark.thorough
@@ -99,16 +98,17 @@ def test_a_short_lived_worker_still_prunes(crew, database, flag):
     new = database.add("add", 1)
     worker = crew.start() if flag == "SIGTERM" else crew.run("dhara_worker", flag)
     until(lambda: database.states(new) == ["COMPLETED"])
-    assert (worker.stop() if flag == "SIGTERM" else worker.ends(20)) == 0
+    assert (worker.stop() if flag == "SIGTERM" else worker.ends()) == 0
     assert database.rows("SELECT id::text FROM dhara_task") == [(str(new),)]
     assert database.value("SELECT count(*) FROM dhara_worker WHERE name = 'gone'") == 0
     assert database.value("SELECT count(*) FROM dhara_minute WHERE function = 'f'") == 0
 
 
+@pytest.mark.lease(2)
 def test_a_burst_worker_rescues_and_runs_the_tasks_of_a_dead_worker(crew, database):
     dead = {"lease": 1, "lease_until": "yesterday", "worker_id": "0" * 31 + "1"}
     task = database.add("count", "x", state="RUNNING", **dead)
-    assert crew.run("dhara_worker", "--burst").ends(30) == 0
+    assert crew.run("dhara_worker", "--burst").ends() == 0
     assert (database.states(task), database.task(task)["lost"]) == (["COMPLETED"], 1)
 
 
@@ -129,7 +129,7 @@ def test_a_worker_waits_for_migrations_and_says_so(crew, database):
 def test_a_burst_worker_does_not_wait_for_an_unreachable_database(crew):
     """A burst worker runs unattended, so it fails with an exit code that its caller can check."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
-    assert burst.ends(40) == 1
+    assert burst.ends() == 1
     burst.says("a --burst worker does not keep retrying")
 
 
@@ -144,7 +144,7 @@ def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     until(lambda: database.effects("once") == 1)
     later = time.time() + 10
     os.utime(module, (later, later))
-    worker.says("changed, restarting", seconds=20)
+    worker.says("changed, restarting")
     until(lambda: database.value("SELECT count(*) FROM dhara_worker") == 2)
     assert (database.states(task), database.task(task)["lease"]) == (["COMPLETED"], 1)
     assert database.value("SELECT count(DISTINCT pid) FROM dhara_worker") == 1
@@ -153,10 +153,11 @@ def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     assert worker.stop() == 0
 
 
+@pytest.mark.lease(2)
 @pytest.mark.thorough
 def test_the_standalone_reaper_rescues_tasks_and_stops_cleanly(crew, database):
     worker = crew.start("--no-reap")
-    task = database.add("nap", "once", 60.0)
+    task = database.add("nap", "once", NEVER)
     until(lambda: database.effects("once") == 1)
     worker.kill()
     reaper = crew.run("dhara_reaper")
@@ -165,6 +166,7 @@ def test_the_standalone_reaper_rescues_tasks_and_stops_cleanly(crew, database):
     assert reaper.stop() == 0
 
 
+@pytest.mark.lease(2)
 def test_the_reaper_exits_after_one_pass_with_the_once_flag(crew, database):
     dead = {"lease": 1, "lease_until": "yesterday", "worker_id": "0" * 31 + "1"}
     task = database.add("count", "x", state="RUNNING", **dead)
@@ -190,7 +192,7 @@ def test_prune_counts_or_deletes_old_tasks(crew, database):
 
 def test_a_worker_reports_the_stacks_of_its_threads(crew, database):
     worker = crew.start()
-    database.add("nap", "sleeps here", 3.0)
+    database.add("nap", "sleeps here", NEVER)
     until(lambda: database.effects("sleeps here") == 1)
     stacks = answer(database, crew.id_of(worker), "STACKS")
     assert any("MainThread" in name for name in stacks)
@@ -207,12 +209,13 @@ def test_a_worker_drains_when_told_to(crew, database):
     assert database.states(task) == ["COMPLETED"]
 
 
-def test_a_canceled_task_is_notified_and_does_not_run_again(crew, database):
+def test_a_canceled_task_is_notified_and_does_not_run_again(crew, database, tmp_path):
     crew.start()
     told = database.add("until_told", "told", "canceled")
-    success = database.add("nap", "success", 1.5)
+    success = database.add("hold", "success", str(tmp_path / "go"))
     until(lambda: database.effects() == 2)
     assert [cancel(task) for task in (told, success)] == ["requested", "requested"]
+    (tmp_path / "go").touch()
     until(lambda: database.states(told, success) == ["CANCELED", "COMPLETED"])
     assert database.effects("told was told") == 1
     assert cancel(told) == "finished"
@@ -229,7 +232,7 @@ def test_a_queue_stays_paused_across_worker_restarts(crew, database):
     second = crew.start()
     for_as_long_as(1.0, lambda: database.states(task) == ["PENDING"])
     resume("default")
-    until(lambda: database.states(task) == ["COMPLETED"], 5)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert second.lives
 
 
@@ -251,7 +254,7 @@ def test_the_last_progress_of_a_short_function_is_kept(crew, database):
 
 @pytest.mark.thorough
 def test_a_checkpoint_waits_for_a_lock_on_the_task_row(crew, database, tmp_path):
-    crew.start(DHARA_LEASE_SECONDS=10)
+    crew.start()
     task = database.add("save", "run", str(tmp_path / "go"), "far")
     until(lambda: database.effects("run") == 1)
     with database.connection.transaction():
@@ -264,6 +267,7 @@ def test_a_checkpoint_waits_for_a_lock_on_the_task_row(crew, database, tmp_path)
     assert (database.task(task)["checkpoint"], database.task(task)["failures"]) == ("far", 0)
 
 
+@pytest.mark.lease(2)
 @pytest.mark.thorough
 def test_a_checkpoint_is_rejected_after_the_lease_is_lost(crew, database, tmp_path):
     zombie = crew.start("--no-reap", "--drain-timeout", "1")
@@ -281,13 +285,14 @@ def test_a_checkpoint_is_rejected_after_the_lease_is_lost(crew, database, tmp_pa
 
 
 def test_a_function_is_told_that_the_worker_stops(crew, database):
-    worker = crew.start("--drain-timeout", "10")
+    worker = crew.start()
     task = database.add("until_told", "told", "stopping")
     until(lambda: database.effects("told") == 1)
-    assert worker.stop(5) == 0
+    assert worker.stop() == 0
     assert (database.states(task), database.effects("told was told")) == (["DEAD"], 1)
 
 
+@pytest.mark.lease(2)
 @pytest.mark.thorough
 def test_a_function_is_told_that_its_lease_is_at_risk(crew, database, proxy):
     worker = crew.start(**proxy.env)

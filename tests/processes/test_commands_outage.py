@@ -63,7 +63,7 @@ def test_an_unreachable_or_unmigrated_database_gives_advice_without_a_traceback(
     env["DHARA_TEST_DB"] = url.rpartition("@")[2].partition("/")[2].partition("?")[0]
     command = crew.run(name, *WITH.get(name, ()), **env)
     code, says = OF_THEIR_OWN.get(name, {}).get(state, SAID[state])
-    assert command.ends(60) == code, command.log
+    assert command.ends() == code, command.log
     assert "Traceback" not in command.log
     assert says in command.log
     if name not in ("dhara_doctor", "dhara_worker"):  # these print a report and a log
@@ -80,5 +80,5 @@ def test_a_closed_output_pipe_ends_a_command_quietly(crew, database, words, unbu
     """As in `manage.py dhara_stats | head -1`."""
     piped = ("bash", "-c", 'set -o pipefail; "$@" | true', "piped")
     command = crew.run(*words.split(), prefix=piped, PYTHONUNBUFFERED=unbuffered)
-    assert command.ends(60) == 141
+    assert command.ends() == 141
     assert "BrokenPipe" not in command.log

@@ -75,11 +75,13 @@ def marks(database):
 def test_no_statement_lock_or_process_outlasts_its_run(request, crew, database, tmp_path, ending, place, route):
     function, flags = PLACES[place]
     env = request.getfixturevalue("pooler").env if route == "pooler" else {}
-    worker = crew.start(*flags, DHARA_DRAIN_SECONDS=0, DHARA_CANCEL_SECONDS=0.5, DHARA_LEASE_SECONDS=4, **env)
+    if ending == "lost lease":  # which the worker notices at its next renewal
+        env = env | {"DHARA_LEASE_SECONDS": 4}
+    worker = crew.start(*flags, DHARA_DRAIN_SECONDS=0, DHARA_CANCEL_SECONDS=0.5, **env)
     for how in ("statement", "transaction"):
         program = str(tmp_path / f"{how}.pid") if place == "child" else None
         enqueue(function, Book.objects.create().pk, how, program, timeout=2 if ending == "timeout" else 600)
-    until(lambda: (locks(database), statements(database), transactions(database)) == (2, 1, 1), 30)
+    until(lambda: (locks(database), statements(database), transactions(database)) == (2, 1, 1))
     programs = [int(path.read_text()) for path in tmp_path.glob("*.pid")]
     assert len(programs) == 2 * (place == "child")
     ENDINGS[ending](database, worker, programs)
@@ -122,9 +124,9 @@ def test_a_connection_that_cannot_be_rolled_back_is_shut_down(crew, database):
 
 @pytest.mark.quick
 def test_the_retry_does_not_wait_for_the_locks_of_a_thread_that_hangs(crew, database):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     task = enqueue(outlasting.hang_once, Book.objects.create().pk)
-    until(lambda: database.task(task)["finished_at"], 30)
+    until(lambda: database.task(task)["finished_at"])
     assert (database.states(task), database.history(task), Book.objects.get().reads) == (
         ["COMPLETED"],
         ["TIMED_OUT"],
@@ -136,7 +138,7 @@ def test_the_retry_does_not_wait_for_the_locks_of_a_thread_that_hangs(crew, data
     ("attempts", "option", "mark"), [(2, "off", "handled"), (1, "on", "handled"), (1, "off", "work")]
 )
 def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, database, tmp_path, attempts, option, mark):
-    crew.start(DHARA_STOP_LAST_ATTEMPT=option, DHARA_LEASE_SECONDS=30)
+    crew.start(DHARA_STOP_LAST_ATTEMPT=option)
     task = enqueue(outlasting.swallow, str(tmp_path), max_attempts=attempts)
     until(lambda: database.history(task) == ["TIMED_OUT"])
     (tmp_path / "go").touch()
@@ -146,7 +148,7 @@ def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, data
 
 @pytest.mark.parametrize("name", ["bill", "iterate", "leave_savepoint"])
 def test_a_function_gets_the_timeout_once_and_then_ends(crew, database, tmp_path, name):
-    worker = crew.start(DHARA_LEASE_SECONDS=30)
+    worker = crew.start()
     task = enqueue(getattr(outlasting, name), str(tmp_path))
     until(lambda: database.history(task) == ["TIMED_OUT"])
     (tmp_path / "go").touch()
@@ -157,7 +159,7 @@ def test_a_function_gets_the_timeout_once_and_then_ends(crew, database, tmp_path
 
 @pytest.mark.parametrize("how", ["django", "psycopg"])
 def test_the_rest_of_an_aborted_transaction_is_never_committed(crew, database, tmp_path, how):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     enqueue(outlasting.commit_second_half, str(tmp_path), how)
     until(lambda: transactions(database))
     until(lambda: not transactions(database))
@@ -167,7 +169,7 @@ def test_the_rest_of_an_aborted_transaction_is_never_committed(crew, database, t
 
 
 def test_a_thread_keeps_its_advisory_lock_until_it_ends(crew, database, tmp_path):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     enqueue(outlasting.hold_advisory_lock, str(tmp_path))
     until(lambda: database.effects("stopped"))
     assert not database.value("SELECT pg_try_advisory_lock(77)")
@@ -176,7 +178,7 @@ def test_a_thread_keeps_its_advisory_lock_until_it_ends(crew, database, tmp_path
 
 
 def test_the_callbacks_of_a_committed_transaction_finish(crew, database, tmp_path):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     database.rows("SELECT pg_advisory_lock(77)")
     atomic = enqueue(outlasting.query_after_completion)
     until(lambda: database.states(atomic) == ["COMPLETED"])
@@ -200,7 +202,7 @@ def test_a_connection_that_has_passed_to_another_run_is_left_alone(crew, databas
 
 
 def test_the_transaction_of_another_run_on_a_shared_thread_is_left_alone(crew, database, tmp_path):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     owner = enqueue(outlasting.keep_transaction_on_shared_thread, str(tmp_path))
     until((tmp_path / "open").exists)
     guest = enqueue(outlasting.query_on_shared_thread, "SELECT 1", timeout=1)
@@ -211,7 +213,7 @@ def test_the_transaction_of_another_run_on_a_shared_thread_is_left_alone(crew, d
 
 
 def test_the_callbacks_of_a_canceled_commit_never_run(crew, database, tmp_path):
-    crew.start(DHARA_LEASE_SECONDS=30)
+    crew.start()
     Shelf.objects.create(code="locked")
     with database.connection.transaction():
         database.rows("SELECT FROM app_shelf FOR UPDATE")
@@ -221,7 +223,7 @@ def test_the_callbacks_of_a_canceled_commit_never_run(crew, database, tmp_path):
 
 
 def test_a_timeout_does_not_wait_for_a_backoff_policy_that_hangs(crew, database):
-    worker = crew.start(DHARA_LEASE_SECONDS=30)
+    worker = crew.start()
     task = enqueue(outlasting.hang_in_backoff)
     until(lambda: database.history(task) == ["TIMED_OUT"])
     worker.says("the policy did not return")
@@ -232,8 +234,8 @@ def test_a_timeout_does_not_wait_for_a_backoff_policy_that_hangs(crew, database)
 def test_an_interrupted_function_cleans_up_before_its_task_is_requeued(crew, database, place, how):
     task = enqueue(outlasting.aclean_up if "coroutine" in place else outlasting.clean_up, how)
     database.rows("UPDATE dhara_task SET lost = %s", int(place == "coroutine in a child"))
-    worker = crew.start("--processes", str(int(place == "child")), DHARA_DRAIN_SECONDS=0, DHARA_LEASE_SECONDS=30)
-    until(lambda: statements(database) if how == "query" else database.effects(), 30)
+    worker = crew.start("--processes", str(int(place == "child")), DHARA_DRAIN_SECONDS=0)
+    until(lambda: statements(database) if how == "query" else database.effects())
     assert worker.stop() == 0
     assert marks(database) == ["started", "cleaned up while RUNNING"]
     assert counts(database, task) == ("PENDING", 1, 0)

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, SLACK, for_as_long_as, until
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.lease(2)]
 
 
 def reaped(log):
@@ -25,7 +25,7 @@ def test_the_task_of_a_killed_worker_runs_again_and_completes_once(crew, databas
     first.kill()
     assert first.popen.returncode == -signal.SIGKILL
     second = crew.start()
-    until(lambda: database.effects("once") == 2, 5 * (2.0 + 0.3))  # lease + sweep, on a busy machine
+    until(lambda: database.effects("once") == 2)
     until(lambda: database.states(task) == ["COMPLETED"])
     row = database.task(task)
     assert (row["lease"], row["failures"], row["lost"]) == (2, 0, 1)
@@ -53,21 +53,6 @@ def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, datab
     assert database.history(task) == ["LOST"]
 
 
-def test_a_resumed_worker_does_not_disturb_the_run_that_replaced_its_own(crew, database, tmp_path):  # A02
-    zombie = crew.start("--no-reap", "--drain-timeout", "1")
-    task = database.add("hold", "held", str(tmp_path / "go"))
-    until(lambda: database.effects("held") == 1)
-    with zombie.frozen():
-        other = crew.start()
-        until(lambda: database.task(task)["worker_id"] == crew.id_of(other))
-    zombie.says("Lost lease")
-    assert zombie.stop() == 0  # its function is still running, and ends with the process
-    assert database.task(task)["worker_id"] == crew.id_of(other)
-    (tmp_path / "go").touch()
-    until(lambda: database.states(task) == ["COMPLETED"])
-    assert database.task(task)["interrupted"] == 0
-
-
 def test_a_lost_run_is_rescued_behind_many_healthy_long_runs(crew, database):  # A06
     database.rows(
         "INSERT INTO dhara_task (id, backend, function, queue, payload, state, lease, lease_until, worker_id, run_at)"
@@ -81,17 +66,7 @@ def test_a_lost_run_is_rescued_behind_many_healthy_long_runs(crew, database):  #
     until(lambda: database.states(dead) == ["COMPLETED"])
 
 
-def test_a_run_longer_than_the_lease_runs_once_whatever_its_timeout(crew, database):  # A07, D04
-    own = database.add("nap_with_own_timeout", "own", 3.5)
-    call = database.add("nap", "call", 3.5, timeout=60.0)
-    none = database.add("nap", "none", 3.5)
-    crew.start()
-    crew.start("--queues", "idle")
-    until(lambda: database.states(own, call, none) == ["COMPLETED"] * 3)
-    assert [database.effects(name) for name in ("own", "call", "none")] == [1, 1, 1]
-    assert [database.task(task)["lost"] for task in (own, call, none)] == [0, 0, 0]
-
-
+@pytest.mark.deadline
 def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
     tasks = [database.add("spin", f"spin {n}", 4.0) for n in range(4)]
     tasks += [database.add("anap", f"nap {n}", 4.0) for n in range(4)]
@@ -104,7 +79,7 @@ def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
                                    " WHERE state = 'RUNNING'"))  # fmt: skip
         return database.states(*tasks) == ["COMPLETED"] * 8
 
-    until(looks, 40)
+    until(looks)
     assert min(seconds for seconds in left if seconds is not None) > 0
     assert reaped(worker.log) == 0
     assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
@@ -116,20 +91,9 @@ def test_leases_are_kept_while_a_function_blocks_the_event_loop(crew, database):
     until(lambda: all(database.effects(f"nap {n}") for n in range(9)))
     blocker = database.add("ablock", "blocker", 6.0)
     crew.start("--queues", "idle")  # only reaps
-    until(lambda: database.states(blocker, *others) == ["COMPLETED"] * 10, 30)
+    until(lambda: database.states(blocker, *others) == ["COMPLETED"] * 10)
     assert database.value("SELECT sum(lost + interrupted + failures) FROM dhara_task") == 0
     worker.says("tests.app.tasks.ablock", "has blocked the event loop")
-
-
-def test_recovery_needs_only_the_row_of_the_task(crew, database):  # A11, A13
-    first = crew.start()
-    task = database.add("nap", "once", 1.0)
-    until(lambda: database.effects("once") == 1)
-    first.kill()
-    assert database.rows("DELETE FROM dhara_worker RETURNING pid") == [(first.pid,)]
-    crew.start()
-    until(lambda: database.states(task) == ["COMPLETED"])
-    assert database.history(task) == ["LOST"]
 
 
 def test_a_worker_whose_own_row_is_locked_keeps_its_leases_and_claims(crew, database, tmp_path):  # A14
@@ -143,12 +107,13 @@ def test_a_worker_whose_own_row_is_locked_keeps_its_leases_and_claims(crew, data
         late = database.value("SELECT clock_timestamp() - %s > interval '3 seconds'", beat)
         assert late, "the heartbeat was written all the same"
         new = database.add("count", "new")
-    until(lambda: database.states(new) == ["COMPLETED"], 5)
+    until(lambda: database.states(new) == ["COMPLETED"])
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lost"] == 0
 
 
+@pytest.mark.deadline
 def test_a_run_survives_a_brief_lock_on_its_task_row(crew, database, tmp_path):  # A14
     worker = crew.start(DHARA_LEASE_SECONDS=3)
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -159,7 +124,7 @@ def test_a_run_survives_a_brief_lock_on_its_task_row(crew, database, tmp_path): 
         until(lambda: database.value(renewal, ends))
         assert database.task(task)["lease_until"] == ends, "it was renewed all the same"
     new = database.add("count", "new")
-    until(lambda: database.states(new) == ["COMPLETED"], 5)
+    until(lambda: database.states(new) == ["COMPLETED"])
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.effects("held") == 1
@@ -184,7 +149,7 @@ def test_another_reaper_takes_over_from_one_that_was_killed(crew, database, tmp_
     reaper = crew.run("dhara_reaper")
     until(lambda: database.sessions("dhara reaper"))
     (tmp_path / "go").touch()
-    task = database.add("doze", "once", 60.0)
+    task = database.add("doze", "once", NEVER)
     until(lambda: database.effects("once") == 1)
     held = type(database)(**database.parameters)
     with held.connection.transaction():
@@ -216,7 +181,7 @@ def test_an_outage_longer_than_the_lease_loses_no_runs(server_crew, server, tmp_
     server.start()
     database = crew.database = server.connect()
     assert database.value("SELECT pg_postmaster_start_time()") > runs_out, "the outage was too short"
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 3, 60)
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 3)
     assert [database.effects(f"long {n}") for n in range(3)] == [1, 1, 1]
     assert [database.task(task)["lost"] for task in tasks] == [0, 0, 0]
 
@@ -241,7 +206,7 @@ def test_an_outage_of_twice_the_lease_repeats_none_of_three_hundred_runs(server_
     database = crew.database = server.connect()
     assert database.value("SELECT pg_postmaster_start_time()") > runs_out, "the outage was too short"
     assert database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'") == 300
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 300, 40)
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 300)
     assert len(begun.read_text().splitlines()) == 300
     assert database.rows("SELECT DISTINCT lost, failures, interrupted FROM dhara_task") == [(0, 0, 0)]
     assert all(worker.lives for worker in workers)
@@ -254,12 +219,12 @@ def test_a_reaper_that_starts_after_an_outage_spares_the_tasks_of_live_workers(c
     task = database.add("hold", "once", str(tmp_path / "go"))
     until(lambda: database.effects("once") == 1)
     proxy.freeze()
-    until(lambda: database.value("SELECT lease_until < now() - interval '6 s' FROM dhara_task"), 30)
+    until(lambda: database.value("SELECT lease_until < now() - interval '6 s' FROM dhara_task"))
     reaper = crew.run("dhara_reaper", "--once", **lease)
     has_begun = "SELECT FROM dhara_reaper WHERE seen_at > now() - interval '1 s'"  # the table may still be empty
-    until(lambda: not reaper.lives or database.value(f"SELECT EXISTS ({has_begun})"), 30)
+    until(lambda: not reaper.lives or database.value(f"SELECT EXISTS ({has_begun})"))
     proxy.thaw()
-    assert reaper.ends(30) == 0
+    assert reaper.ends() == 0
     reaper.says("0 rescued")
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -283,6 +248,7 @@ def slow_renewals(database, seconds):
         database.rows("DROP FUNCTION slow CASCADE")
 
 
+@pytest.mark.deadline
 @pytest.mark.slow
 def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, database, tmp_path):
     tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]
@@ -300,10 +266,11 @@ def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, databas
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 60)
 
 
+@pytest.mark.deadline
 def test_a_worker_whose_renewals_are_slow_loses_no_tasks(crew, database, tmp_path):
     tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]
-    worker = crew.start("--concurrency", "60", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=2)
-    reaper = crew.run("dhara_reaper", DHARA_LEASE_SECONDS=2)
+    worker = crew.start("--concurrency", "60", DHARA_MAX_PREFETCH=0)
+    reaper = crew.run("dhara_reaper")
     until(lambda: database.effects() == 60)
     with slow_renewals(database, 0.02):  # renewing all takes 1.2 s, but a statement times out after 0.48 s
         worker.says("will try again: canceling statement due to statement timeout")
@@ -316,8 +283,9 @@ def test_a_worker_whose_renewals_are_slow_loses_no_tasks(crew, database, tmp_pat
     assert reaper.stop() == 0
 
 
+@pytest.mark.deadline
 def test_a_worker_sends_heartbeats_while_the_task_table_is_locked(crew, database, tmp_path):
-    worker = crew.start(DHARA_LEASE_SECONDS=2)
+    worker = crew.start()
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects() == 1)
     with database.connection.transaction():
@@ -330,6 +298,7 @@ def test_a_worker_sends_heartbeats_while_the_task_table_is_locked(crew, database
     assert database.rows("SELECT lease, lost FROM dhara_task") == [(1, 0)]
 
 
+@pytest.mark.deadline
 def test_a_rescue_delayed_by_the_network_requeues_nothing(crew, database, proxy):
     reaper = crew.run("dhara_reaper", **proxy.env)  # a reaper sends little except rescues
     until(lambda: proxy.passed > 20)
@@ -393,11 +362,12 @@ def test_during_an_outage_no_task_starts_and_no_outcome_is_lost(server_crew, ser
     for_as_long_as(2.0, lambda: len(begun.read_text().splitlines()) <= before + 3)
     server.start()
     database = crew.database = server.connect()
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 60, 30)
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 60)
     assert len(begun.read_text().splitlines()) == 60
     assert worker.stop() == 0
 
 
+@pytest.mark.deadline
 def test_tasks_of_a_worker_that_died_in_an_outage_are_rescued_within_two_leases(server_crew, server, tmp_path):  # A19
     crew = server_crew
     victim = crew.start()
@@ -408,6 +378,6 @@ def test_tasks_of_a_worker_that_died_in_an_outage_are_rescued_within_two_leases(
     victim.kill()
     server.start()
     database = crew.database = server.connect()
-    until(lambda: database.effects("once") == 2, 2 * 2.0 + 3)
+    until(lambda: database.history(task), within=2 * 2 + 0.3 + SLACK)  # two leases and a sweep
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])

@@ -51,13 +51,13 @@ def test_the_terminal_echoes_again_after_a_breakpoint(crew, database, terminal, 
         "dhara_worker", "--reload", "--drain-timeout=0", prefix=[sys.executable, "-c", ON_TERMINAL, os.ttyname(screen)],
         DJANGO_SETTINGS_MODULE="watched", PYTHONPATH=tmp_path, DHARA_MAX_INTERRUPTED=1, DHARA_TEST_LOG_LEVEL="CRITICAL",
     )  # fmt: skip
-    until(lambda: not termios.tcgetattr(screen)[3] & termios.ECHO, 30)
+    until(lambda: not termios.tcgetattr(screen)[3] & termios.ECHO)
     if ending == "reload":
-        until(lambda: settings.touch() or database.value("SELECT bool_or(draining_at <= now()) FROM dhara_worker"), 30)
-        until(lambda: database.value("SELECT count(*) FROM dhara_worker") > 1, 30)
+        until(lambda: settings.touch() or database.value("SELECT bool_or(draining_at <= now()) FROM dhara_worker"))
+        until(lambda: database.value("SELECT count(*) FROM dhara_worker") > 1)
     else:
         os.write(keyboard, b"\x03")
-        worker.ends(30)
+        worker.ends()
     assert termios.tcgetattr(screen) == before
 
 
@@ -66,7 +66,7 @@ def test_only_a_worker_with_threads_advises_processes(crew, database, processes)
     result = set_alarm.using(max_attempts=1).enqueue()
     plot.enqueue(), plot.enqueue()
     worker = crew.run("dhara_worker", "--burst", f"--processes={processes}")
-    assert worker.ends(60) == 0
+    assert worker.ends() == 0
     result.refresh()
     assert ["--processes" in error.traceback for error in result.errors] == ([] if processes else [True])
     assert worker.log.count("matplotlib.pyplot") == (not processes)

@@ -27,7 +27,7 @@ from django_dhara.management.commands import dhara_doctor, dhara_migrate, dhara_
 from example_project.localdb.place import PROJECT
 from tests.chaos.cluster.network import NoNamespace, isolated
 from tests.support.admin import a_worker
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 from tests.support.processes import Process, url_of
 
 pytestmark = pytest.mark.thorough
@@ -203,9 +203,9 @@ def test_honcho_starts_a_worker_and_lets_it_drain(database, tmp_path):
     honcho = Process(words, tmp_path / "log", **env)
     try:
         task = database.add("doze", "long", 2.0)
-        until(lambda: database.effects("long") == 1, 30)
+        until(lambda: database.effects("long") == 1)
         os.kill(honcho.pid, signal.SIGTERM)
-        honcho.ends(20)
+        honcho.ends()
         assert database.states(task) == ["COMPLETED"]
         assert database.value("SELECT stopped_at IS NOT NULL AND draining_at IS NOT NULL FROM dhara_worker")
         assert "stopped." in honcho.log
@@ -312,7 +312,7 @@ def test_the_site_starts_and_can_be_reached(file, database, tmp_path):
     env |= {"DATABASE_URL": url_of(database.parameters), "HOME": tmp_path, "PORT": 8000, "TMPDIR": ""}
     site = Process(words, tmp_path / "log", **env)
     try:
-        until(lambda: "answered" in site.log or not site.lives, 30)
+        until(lambda: "answered" in site.log or not site.lives)
         assert "answered 200" in site.log
         assert site.stop() == 0
     finally:
@@ -357,7 +357,9 @@ def test_a_worker_runs_behind_pgbouncer_with_the_example_config(crew, database, 
     for line, value in changes.items():
         text = re.sub(rf"^{line}.*$", value, text, flags=re.MULTILINE)
     pooler.use(text)
-    worker = crew.start("--poll-interval", "30", **pooler.env, DHARA_LISTEN_DSN=psycopg.conninfo.make_conninfo(**where))
+    worker = crew.start(
+        "--poll-interval", str(NEVER), **pooler.env, DHARA_LISTEN_DSN=psycopg.conninfo.make_conninfo(**where)
+    )
     task = database.add("count", "behind")
     until(lambda: database.states(task) == ["COMPLETED"])  # long before a poll
     assert "LISTEN receives no notifications" not in worker.log

@@ -15,7 +15,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_dhara.management.development import _Screen
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import free_port
 
 pytestmark = pytest.mark.thorough
@@ -104,7 +104,7 @@ class Terminal:
         return self._data.decode(errors="replace")
 
     def shows(self, pattern):
-        until(lambda: re.search(pattern, self.text), 60, what=pattern)
+        until(lambda: re.search(pattern, self.text), what=pattern)
 
     def press(self, keys):
         os.write(self.keyboard, keys)
@@ -123,7 +123,7 @@ def test_breakpoints_colors_and_ctrl_c_work_at_a_terminal(start, database, termi
     port, mode = free_port(), termios.tcgetattr(terminal.screen)
     command = start(port, "--", "--drain-timeout=600", prefix=terminal.prefix)
     terminal.shows(r"web    \| Serving roses\r\n")
-    client = HTTPConnection("127.0.0.1", port, timeout=60)
+    client = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     client.request("GET", "/")
     terminal.shows(r"web    \| \S*\(Pdb\) ")
     terminal.press(b"p number + 1\n")
@@ -141,9 +141,9 @@ def test_breakpoints_colors_and_ctrl_c_work_at_a_terminal(start, database, termi
     terminal.press(b"\x03")
     terminal.shows("is draining")
     assert database.states(task) == ["RUNNING"]
-    until(lambda: terminal.press(b"\x03") or not command.lives, 30)
+    until(lambda: terminal.press(b"\x03") or not command.lives)
     assert database.states(task) == ["PENDING"]
-    assert command.ends(30) == 0
+    assert command.ends() == 0
     assert "Traceback" not in terminal.text
     assert termios.tcgetattr(terminal.screen) == mode
     until(lambda: not processes(tmp_path))
@@ -153,14 +153,14 @@ def test_both_wait_for_a_fix_and_reload_and_end_with_a_killed_command(start, tmp
     tasks = tmp_path / "garden/tasks.py"
     tasks.write_text("def (")
     command = start(free_port())
-    command.says("web    | SyntaxError", "worker | SyntaxError", seconds=60)
+    command.says("web    | SyntaxError", "worker | SyntaxError")
 
     def both_restart():  # a watcher may not have seen the file's first version yet
         tasks.write_text(FILES["garden/tasks.py"])
         return "changed, reloading" in command.log and "changed, restarting" in command.log
 
-    until(both_restart, 60, pause=0.5)
-    command.says("web    | Serving roses", " serves ", seconds=60)
+    until(both_restart, pause=0.5)
+    command.says("web    | Serving roses", " serves ")
     assert all(line.startswith(("web    | ", "worker | ")) for line in command.log.splitlines())
     command.signal(signal.SIGKILL)
     until(lambda: not processes(tmp_path))
@@ -170,23 +170,23 @@ def test_broken_models_do_not_end_the_command(start, tmp_path):
     models = tmp_path / "garden/models.py"
     models.write_text("def (")
     command = start(free_port())
-    command.says("SyntaxError", seconds=60)
+    command.says("SyntaxError")
 
     def serves_again():
         models.write_text("")
         return "changed, restarting" in command.log
 
-    until(serves_again, 60, pause=0.5)
-    command.says("worker | ", " serves ", seconds=60)
+    until(serves_again, pause=0.5)
+    command.says("worker | ", " serves ")
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM])
 def test_a_signal_drains_the_worker(start, database, tmp_path, number):
     task = database.add("nap", "once", 1.0)
     command = start(free_port())
-    until(lambda: database.effects("once"), 60)
+    until(lambda: database.effects("once"))
     command.signal(number)
-    assert command.ends(30) == 0
+    assert command.ends() == 0
     assert (database.states(task), database.history(task)) == (["COMPLETED"], [])
     until(lambda: not processes(tmp_path))
 
@@ -194,7 +194,7 @@ def test_a_signal_drains_the_worker(start, database, tmp_path, number):
 def test_a_port_in_use_stops_the_worker_too(start, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         command = start(taken.getsockname()[1], "--noreload")
-        assert command.ends(60) == 1
+        assert command.ends() == 1
     assert "web    | Error: That port is already in use." in command.log
     assert "dev    | The web process exited with code 1, so dhara_dev is stopping." in command.log
     until(lambda: not processes(tmp_path))
@@ -204,7 +204,7 @@ def test_without_reloading_broken_code_stops_the_server_too(start, tmp_path):
     (tmp_path / "garden/urls.py").write_text("urlpatterns = []")
     (tmp_path / "garden/tasks.py").write_text("def (")
     command = start(free_port(), "--noreload", "--skip-checks")
-    assert command.ends(60) == 1
+    assert command.ends() == 1
     assert "worker | SyntaxError" in command.log
     assert "dev    | The worker process exited with code 1, so dhara_dev is stopping." in command.log
 
@@ -213,7 +213,7 @@ def test_a_backend_without_workers_is_refused_in_one_line(start, tmp_path):
     inline = 'TASKS = {"default": {"BACKEND": "django_dhara.testing.InlineBackend"}}'
     (tmp_path / "watched.py").write_text(FILES["watched.py"] + inline)
     command = start(free_port())
-    assert command.ends(60) == 1
+    assert command.ends() == 1
     [line] = command.log.splitlines()
     assert line.endswith("InlineBackend, not DharaBackend. To run the site without a worker, use runserver.")
 

@@ -9,7 +9,7 @@ from django_dhara.compat import task_backends
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from tests.app.tasks import acount, count
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import Database
 
 pytestmark = pytest.mark.thorough
@@ -29,10 +29,10 @@ def test_a_worker_in_a_test_thread_closes_all_its_connections(database):  # J08
     until(lambda: database.states() == {"COMPLETED"})
     assert database.clients("pid <> ALL (%s)", mine) > 0, "the worker had no session"
     worker.stop()
-    thread.join(20)
+    thread.join(TIMEOUT)
     assert (thread.is_alive(), worker.exit_code) == (False, 0)
     # Threads close their connections on exit, which can be shortly after the worker has returned.
-    until(lambda: database.clients("pid <> ALL (%s)", mine) == 0, 5)
+    until(lambda: database.clients("pid <> ALL (%s)", mine) == 0)
 
 
 class Two:
@@ -61,7 +61,7 @@ class Two:
 def two(database, crew):
     two = Two(database)
     migrated = crew.run("migrate", "--database", "queue", "-v0", **two.env)
-    assert migrated.ends(60) == 0, migrated.log
+    assert migrated.ends() == 0, migrated.log
     two.connect()
     yield two
     crew.end()
@@ -102,13 +102,13 @@ print("retry", client.post("/admin/dhara/task/", data).status_code)
 
 def shell(crew, two, code):
     ran = crew.run("shell", "-c", code, **two.env)
-    assert ran.ends(30) == 0, ran.log
+    assert ran.ends() == 0, ran.log
     return ran.log
 
 
 def start(crew, two):
     worker = crew.run("dhara_worker", **two.env)
-    until(lambda: two.queue.rows("SELECT id FROM dhara_worker WHERE pid = %s", worker.pid) or not worker.lives, 30)
+    until(lambda: two.queue.rows("SELECT id FROM dhara_worker WHERE pid = %s", worker.pid) or not worker.lives)
     assert worker.lives, worker.log
     return worker
 
@@ -127,7 +127,7 @@ def test_the_queue_can_use_a_separate_database(crew, two):  # J14, F05
     assert marks == {"kept", "committed", "canceled"}
     assert two.default.value("SELECT count(*) FROM dhara_task") == 0, "the queue is elsewhere"
     prune = crew.run("dhara_prune", "--completed-days", "0", **two.env)
-    assert prune.ends(30) == 0, prune.log
+    assert prune.ends() == 0, prune.log
     assert "COMPLETED: 3 deleted" in prune.log
     assert worker.stop() == 0
 

@@ -62,13 +62,13 @@ def test_a_copy_does_nothing_until_it_is_adopted(crew, database, adopt, webhook,
     add_productions_work(database)
     before, file = set(Task.objects.values_list("id", "state", "lease")), tmp_path / "heartbeat"
     worker = crew.run("dhara_worker", f"--heartbeat-file={file}", DHARA_ENVIRONMENT="staging", **webhook.env)
-    worker.says(WAITS, "'production'", "'staging'", "dhara_adopt", seconds=30)
+    worker.says(WAITS, "'production'", "'staging'", "dhara_adopt")
     until(lambda: "unhealthy" in file.read_text())
     assert set(Task.objects.values_list("id", "state", "lease")) == before
     assert not Worker.objects.exists()
 
     command = crew.run("dhara_adopt", *COPY, DHARA_ENVIRONMENT="staging", **webhook.env)
-    assert command.ends(30) == 0
+    assert command.ends() == 0
     assert "Canceled 7 tasks and paused 1 schedule." in command.log
     assert "differ from the original's: ALERT_WEBHOOK_URL" in command.log
     own = database.add("count", "own")
@@ -85,20 +85,22 @@ def test_commands_and_probes_report_another_name(crew, database, settings, webho
     task, env = database.add("count", "mail"), {"DHARA_ENVIRONMENT": setting, "DHARA_HEARTBEAT_URL": webhook.url}
     for words in ("dhara_worker", "--burst"), ("dhara_reaper", "--once"), ("dhara_health", "--worker"):
         command = crew.run(*words, **env)
-        assert (command.ends(30), "dhara_adopt" in command.log) == (1, True), command.log
+        assert (command.ends(), "dhara_adopt" in command.log) == (1, True), command.log
     assert (database.task(task)["lease"], webhook.requests) == (0, [])
-    assert crew.run("dhara_health", **env).ends(30) == 0  # a load balancer must not drop the site
+    assert crew.run("dhara_health", **env).ends() == 0  # a load balancer must not drop the site
     settings.DHARA = {"ENVIRONMENT": setting}
     assert "dhara.D127" in {finding.id for finding in examine(get_valid_backends())}
 
 
+@pytest.mark.lease(2)
 def test_a_restore_under_running_processes_stops_their_work(crew, database, adopt, webhook):
     adopt("staging")
     worker = crew.start(DHARA_ENVIRONMENT="staging", **webhook.env)
+    until(lambda: database.rows("SELECT 1 FROM dhara_reaper WHERE grace_until < now()"))  # it may rescue from now on
     database.rows(RESTORE)
     worker.says(WAITS)
     reaper = crew.run("dhara_reaper", DHARA_ENVIRONMENT="staging", **webhook.env)
-    reaper.says(WAITS, seconds=30)
+    reaper.says(WAITS)
     add_productions_work(database)
     before = set(Task.objects.values_list("id", "state", "lease"))
     for_as_long_as(1.5, lambda: set(Task.objects.values_list("id", "state", "lease")) == before)
@@ -118,7 +120,7 @@ def test_a_task_that_arrives_together_with_another_name_is_handed_back(crew, dat
         database.rows("CREATE TRIGGER restore AFTER UPDATE ON dhara_task FOR EACH ROW EXECUTE FUNCTION restore()")
         task = database.add("count", "mail", max_attempts=1)
         old = database.add("count", "old", state="COMPLETED", finished_at=timezone.now() - timedelta(days=400))
-        assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT="staging").ends(30) == 1
+        assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT="staging").ends() == 1
     finally:
         database.rows("DROP FUNCTION restore CASCADE")
     row = database.task(task)
@@ -138,7 +140,7 @@ def test_naming_a_running_site_lets_its_functions_finish(crew, database, adopt, 
     go.touch()
     until(lambda: database.states(running) == ["COMPLETED"])
     assert (old.stop(), database.task(later)["lease"]) == (0, 0)
-    assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT=" Production").ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", DHARA_ENVIRONMENT=" Production").ends() == 0
     assert database.effects("later") == 1
 
 

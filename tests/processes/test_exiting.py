@@ -9,7 +9,7 @@ import pytest
 
 from example_project.localdb.place import PROJECT
 from tests.support.children import children_of, lives
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -26,7 +26,7 @@ def add(database):
 def complete(database, add):
     def complete(name, *args):
         task = add(name, *args)
-        until(lambda: database.task(task)["finished_at"], 30)
+        until(lambda: database.task(task)["finished_at"])
         assert database.states(task) == ["COMPLETED"]
 
     return complete
@@ -43,7 +43,7 @@ def pids_in():
     pids = []
 
     def pids_in(worker):
-        pids.extend(map(int, until(lambda: re.search(r"pids ([\d ]+)\.", worker.log), 30)[1].split()))
+        pids.extend(map(int, until(lambda: re.search(r"pids ([\d ]+)\.", worker.log))[1].split()))
         assert lives(pids[-1])
         return pids
 
@@ -73,7 +73,7 @@ def let_die(database, count):
 
 @pytest.mark.parametrize("end", ["child killed", "child exits", "worker killed"])
 def test_a_program_ends_with_the_run_of_a_child(crew, add, complete, pids_in, go, end):
-    worker = crew.start(*CHILD, DHARA_LEASE_SECONDS=600)
+    worker = crew.start(*CHILD, DHARA_LEASE_SECONDS=NEVER)
     add("run_program", "exit", str(go))
     child, program = pids_in(worker)
     if end == "child exits":
@@ -148,7 +148,7 @@ def test_a_retiring_child_may_finish_its_receivers(crew, complete, go):
 def test_a_repeated_signal_does_not_skip_the_drain(crew, database, go, settings_with, flags):
     worker = crew.run("dhara_worker", *flags, **settings_with("TASKS['second'] = TASKS['default']"))
     task = database.add("hold", "held", str(go))
-    until(lambda: database.effects("held"), 30)
+    until(lambda: database.effects("held"))
     for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
         worker.signal(number)
         for_as_long_as(0.02, lambda: True)  # the kernel merges signals that are pending

@@ -6,7 +6,6 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from time import monotonic
 
 import pytest
 
@@ -14,7 +13,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Disconnected, Session
 from tests.support.doctor import an_alias
 from tests.support.failover import between
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 from tests.support.processes import Crew, Proxy, url_of
 
 pytestmark = pytest.mark.thorough
@@ -37,7 +36,7 @@ def test_a_worker_reconnects_until_the_server_is_writable(crew, database):  # B1
         assert worker.lives
     finally:
         database.rows(f'ALTER DATABASE "{name}" RESET default_transaction_read_only')
-    until(lambda: database.states(task) == ["COMPLETED"], 5 * 10)
+    until(lambda: database.states(task) == ["COMPLETED"])
     worker.says("has reconnected to the database")
     assert worker.stop() == 0
 
@@ -45,7 +44,7 @@ def test_a_worker_reconnects_until_the_server_is_writable(crew, database):  # B1
 def test_an_enqueue_whose_response_is_lost_raises_and_is_not_resent(crew, database, proxy):  # B14
     proxy.swallows = b"INSERT INTO dhara_task"
     caller = crew.run("shell", "-c", ENQUEUE, **proxy.env)
-    assert caller.ends(30) == 1
+    assert caller.ends() == 1
     assert "django.db.utils.OperationalError" in caller.log
     assert proxy.swallowed, "the answer came through"
     assert database.value("SELECT count(*) FROM dhara_task") <= 1
@@ -54,20 +53,20 @@ def test_an_enqueue_whose_response_is_lost_raises_and_is_not_resent(crew, databa
 def test_an_enqueue_with_an_idempotency_key_can_be_repeated_after_a_lost_response(crew, database, proxy):  # B14
     code = ENQUEUE.replace("count.", "count.using(idempotency_key='k').")
     proxy.swallows = b"INSERT INTO dhara_task"
-    assert crew.run("shell", "-c", code, **proxy.env).ends(30) == 1
+    assert crew.run("shell", "-c", code, **proxy.env).ends() == 1
     assert proxy.swallowed, "the answer came through"
-    assert crew.run("shell", "-c", code, **proxy.env).ends(30) == 0
+    assert crew.run("shell", "-c", code, **proxy.env).ends() == 0
     assert database.rows("SELECT idempotency_key FROM dhara_task") == [("k",)]
 
 
-def test_a_signal_to_the_whole_process_group_lets_functions_finish(crew, database):  # C04
+def test_a_signal_to_the_whole_process_group_lets_functions_finish(crew, database, tmp_path):  # C04
     worker = crew.start()
-    tasks = [database.add("nap", f"nap {n}", 1.0) for n in range(3)]
-    until(lambda: all(database.effects(f"nap {n}") for n in range(3)))
+    tasks = [database.add("hold", "held", str(tmp_path / "go")) for _ in range(3)]
+    until(lambda: database.effects("held") == 3)
     os.killpg(os.getpgid(worker.pid), signal.SIGTERM)
-    began = monotonic()
+    worker.says("is draining: 3 running task")
+    (tmp_path / "go").touch()
     assert worker.ends() == 0
-    assert monotonic() - began > 0.1, "nothing ran any more"
     assert database.states(*tasks) == ["COMPLETED"] * 3
     assert database.value("SELECT max(interrupted) FROM dhara_task") == 0
 
@@ -77,6 +76,7 @@ def test_by_default_a_dead_workers_task_is_back_within_a_minute():  # A18
     assert options.lease_seconds + options.sweep_seconds + options.poll_seconds < 60
 
 
+@pytest.mark.lease(2)
 def test_after_a_failover_workers_use_the_new_primary_and_lose_no_run(pair, tmp_path):  # B11
     primary, standby = pair
     env = between(primary.parameters, standby.parameters)
@@ -93,8 +93,8 @@ def test_after_a_failover_workers_use_the_new_primary_and_lose_no_run(pair, tmp_
     standby.promote()
     database = crew.database = standby.database
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 10)
-    until(lambda: database.states(*long) == ["COMPLETED"] * 4, 20)
+    until(lambda: database.states(after) == ["COMPLETED"])
+    until(lambda: database.states(*long) == ["COMPLETED"] * 4)
     assert [database.effects(f"long {n}") for n in range(4)] == [1] * 4
     assert [database.task(task)["lost"] for task in long] == [0] * 4
     assert [worker.log.count("has lost the database") for worker in workers] == [1, 1]  # it waited quietly
@@ -119,12 +119,13 @@ def test_a_worker_connected_to_a_standby_waits_for_its_promotion(pair, tmp_path)
     primary.stop()
     standby.promote()
     task = standby.database.add("count", "after")
-    until(lambda: standby.database.states(task) == ["COMPLETED"], 10)
+    until(lambda: standby.database.states(task) == ["COMPLETED"])
     assert waits.stop() == 0
     crew.database = standby.database
     crew.end()
 
 
+@pytest.mark.lease(2)
 def test_functions_leave_a_frozen_primary_for_the_new_one(pair, tmp_path):
     """Each worker has one slot. Its function waits for the old primary, which is also first in the list of hosts."""
     primary, standby = pair
@@ -135,13 +136,13 @@ def test_functions_leave_a_frozen_primary_for_the_new_one(pair, tmp_path):
     try:
         workers = [crew.start("--queues", queue, *flags) for queue, flags in queues.items()]
         stuck = [primary.database.add("nap_in_database", "stuck", 600, queue=q, max_attempts=1) for q in queues]
-        until(lambda: primary.database.effects("stuck") == 2, 30)
+        until(lambda: primary.database.effects("stuck") == 2)
         standby.has_all_of(primary)
         proxy.freeze()
         standby.promote()
         database = standby.database
         after = [database.add("count", "after", queue=queue) for queue in queues]
-        until(lambda: database.states(*after, *stuck) == ["COMPLETED", "COMPLETED", "DEAD", "DEAD"], 30)
+        until(lambda: database.states(*after, *stuck) == ["COMPLETED", "COMPLETED", "DEAD", "DEAD"])
         for worker in workers:
             worker.says("has found a new primary")
     finally:
@@ -193,7 +194,7 @@ def test_a_worker_does_not_trust_a_commit_that_no_standby_has_confirmed(server, 
 def test_canceling_the_commit_of_an_enqueue_makes_it_look_committed(server, server_crew, unconfirmed):
     """The manual warns of this. Django's connection gets the same warning, and Django ignores it."""
     caller = server_crew.run("shell", "-c", ENQUEUE.replace("count.e", "print('committed:', count.e") + ".committed)")
-    until(lambda: not server.database.rows(_CANCEL_WAITS) and not caller.lives, 30)
+    until(lambda: not server.database.rows(_CANCEL_WAITS) and not caller.lives)
     assert "committed: True" in caller.log
 
 
@@ -206,15 +207,15 @@ def silent():
 
 @pytest.mark.slow
 def test_an_unresponsive_listen_dsn_does_not_lose_leases(crew, database, silent):  # B07, B10
-    dsn = f"host={silent[0]} port={silent[1]} dbname=x user=x connect_timeout=60"
+    dsn = f"host={silent[0]} port={silent[1]} dbname=x user=x connect_timeout={NEVER}"
     worker = crew.start(DHARA_LISTEN_DSN=dsn, DHARA_LEASE_SECONDS=6)
     crew.start("--queues", "idle")
     task = database.add("doze", "long", 14.0)
     until(lambda: database.effects("long") == 1)
     for n in range(10):
         other = database.add("count", f"task {n}")
-        until(lambda other=other: database.states(other) == ["COMPLETED"])  # connecting would block for a minute
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+        until(lambda other=other: database.states(other) == ["COMPLETED"])  # connecting would block for minutes
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lost"] == 0
     worker.says("Not listening for notifications yet")
     assert worker.stop() == 0
@@ -224,9 +225,9 @@ def test_a_worker_skips_an_unresponsive_host_in_time(crew, database, proxy, sile
     name, user = database.parameters["dbname"], database.parameters["user"]
     # Two hosts, both of 127.0.0.1: the first port is silent, the second leads to the server.
     ports = f"{silent[1]},{proxy.port}"
-    url = f"postgresql://{user}@/{name}?host=127.0.0.1,127.0.0.1&port={ports}&connect_timeout=30"
+    url = f"postgresql://{user}@/{name}?host=127.0.0.1,127.0.0.1&port={ports}&connect_timeout={NEVER}"
     worker = crew.run("dhara_worker", DATABASE_URL=url, DHARA_NOTIFY="false", DHARA_LEASE_SECONDS=10)
-    until(lambda: crew.id_of(worker), 15, what="the worker to give up on the first host")
+    until(lambda: crew.id_of(worker), what="the worker to give up on the first host")
     task = database.add("add", 1, 2)
     until(lambda: database.states(task) == ["COMPLETED"])
     assert worker.stop() == 0

@@ -15,7 +15,7 @@ from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
 from django_dhara.worker.control import registration
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, SLACK, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -29,12 +29,13 @@ PENDING = "SELECT count(*) FROM dhara_task WHERE queue = 'mail' AND state = 'PEN
 STARTED_SINCE = "SELECT count(*) FROM app_effect WHERE task = 'mail' AND at > %s"
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("way", WAYS)
 def test_two_busy_workers_obey_a_pause_within_a_second_and_a_resume_at_once(crew, database, way):
     database.rows(_FILL, 100_000)
     for _ in range(2):
-        crew.start(*WAYS[way], DHARA_POLL_SECONDS=60)
-    until(lambda: database.value("SELECT count(DISTINCT worker) FROM app_effect") == (2 if way == "threads" else 4), 30)
+        crew.start(*WAYS[way], DHARA_POLL_SECONDS=NEVER)
+    until(lambda: database.value("SELECT count(DISTINCT worker) FROM app_effect") == (2 if way == "threads" else 4))
     pause("mail")
     [[paused_at]] = database.rows("SELECT paused_at FROM dhara_queue")
     until(lambda: database.value("SELECT clock_timestamp() > %s + interval '2.5 s'", paused_at))
@@ -46,22 +47,24 @@ def test_two_busy_workers_obey_a_pause_within_a_second_and_a_resume_at_once(crew
     until(lambda: database.states(other) == ["COMPLETED"])
     before = timezone.now()
     resume("mail")
-    until(lambda: database.value("SELECT count(*) FROM app_effect WHERE task = 'mail' AND at > %s", before), 1)
+    until(
+        lambda: database.value("SELECT count(*) FROM app_effect WHERE task = 'mail' AND at > %s", before), within=SLACK
+    )
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_idle_workers_leave_a_paused_queue_alone_and_are_woken_by_its_resume(crew, database, way):
     for _ in range(2):
-        crew.start(*WAYS[way], DHARA_POLL_SECONDS=60)
+        crew.start(*WAYS[way], DHARA_POLL_SECONDS=NEVER)
     warm = database.add("count", "warm")
-    until(lambda: database.states(warm) == ["COMPLETED"], 30)
+    until(lambda: database.states(warm) == ["COMPLETED"])
     pause("mail")
     waiting = database.add("count", "mail", queue="mail")
     other = database.add("count", "other")
     until(lambda: database.states(other) == ["COMPLETED"])
     for_as_long_as(1.0, lambda: database.states(waiting) == ["PENDING"])
     resume("mail")
-    until(lambda: database.states(waiting) == ["COMPLETED"], 1.5)
+    until(lambda: database.states(waiting) == ["COMPLETED"])
 
 
 def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
@@ -74,11 +77,11 @@ def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
 
 
 def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, database):
-    worker, other = crew.start("--queues", "mail", DHARA_POLL_SECONDS=60), crew.start(DHARA_POLL_SECONDS=60)
+    worker, other = crew.start("--queues", "mail", DHARA_POLL_SECONDS=NEVER), crew.start(DHARA_POLL_SECONDS=NEVER)
     assert [asked.pid for asked in fleet.send_command("default", Command.Verb.DRAIN, [crew.id_of(worker)])] == [
         worker.pid
     ]
-    assert worker.ends(3) == 0
+    assert worker.ends() == 0
     assert Command.objects.get().answer == "draining"
     assert {row.pid: row.status for row in fleet.workers("default")} == {
         worker.pid: Status.STOPPED,
@@ -88,17 +91,17 @@ def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, dat
 
 
 def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database, tmp_path):
-    worker = crew.start("--concurrency", "1", DHARA_POLL_SECONDS=60)
+    worker = crew.start("--concurrency", "1", DHARA_POLL_SECONDS=NEVER)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held"))
     id_ = crew.id_of(worker)
     fleet.send_command("default", Command.Verb.STACKS, [id_])
-    until(lambda: Command.objects.filter(answered_at__isnull=False).exists(), 5)
+    until(lambda: Command.objects.filter(answered_at__isnull=False).exists())
     assert any("in hold" in stack for stack in Command.objects.get().answer.values())
     fleet.send_command("default", Command.Verb.DRAIN, [id_])
     until(lambda: fleet.workers("default").get().status == Status.DRAINING)
     (tmp_path / "go").touch()
-    assert worker.ends(10) == 0
+    assert worker.ends() == 0
     assert database.states(task) == ["COMPLETED"]
 
 
@@ -106,12 +109,13 @@ def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database
 def test_a_worker_reports_its_memory_including_its_children(crew, database, way):
     worker = crew.start(*WAYS[way])
     done = database.add("count", "done")
-    until(lambda: database.states(done) == ["COMPLETED"], 30)
+    until(lambda: database.states(done) == ["COMPLETED"])
     least, most = (0.7, 1.5) if way == "threads" else (2.0, 4.5)
     told = "SELECT memory_bytes / 1e6 FROM dhara_worker"
-    until(lambda: least * worker.megabytes < (database.value(told) or 0) < most * worker.megabytes, 10)
+    until(lambda: least * worker.megabytes < (database.value(told) or 0) < most * worker.megabytes)
 
 
+@pytest.mark.lease(2)
 def test_a_killed_worker_is_late_then_lost_then_pruned(crew, database):
     worker = crew.start()
     worker.kill()

@@ -16,12 +16,12 @@ from tests.app.limited import sync
 from tests.app.steps import echo, find_nothing, give, grow, total
 from tests.app.tasks import hold
 from tests.support.admin import a_client
-from tests.support.polling import until
+from tests.support.polling import NEVER, TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
 #: Polls and sweeps are so rare that they cannot be what advances a flow.
-PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}
+PROMPT = {"DHARA_POLL_SECONDS": NEVER, "DHARA_SWEEP_SECONDS": NEVER}
 
 
 def test_a_worker_finishes_the_batch_of_an_admin_action(crew):
@@ -40,7 +40,7 @@ def test_a_worker_finishes_the_batch_of_an_admin_action(crew):
 def test_a_burst_runs_a_flow_to_its_end(crew, flags):
     stage = chain(grow.bind(2), [sync.bind(number) for number in range(12)])
     last, skipped = total.enqueue(stage), echo.enqueue(find_nothing.enqueue())
-    assert crew.run("dhara_worker", "--burst", *flags, DHARA_NOTIFY=bool(flags), **PROMPT).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", *flags, DHARA_NOTIFY=bool(flags), **PROMPT).ends() == 0
     assert last.wait(0) == 66
     with pytest.raises(TaskFailed, match="CANCELED: It waited for"):
         skipped.wait(0)
@@ -49,18 +49,18 @@ def test_a_burst_runs_a_flow_to_its_end(crew, flags):
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")])
 def test_a_result_that_could_not_be_stored_is_not_passed_on(crew, flags):
     taker = echo.enqueue(give.enqueue("fraction"))
-    assert crew.run("dhara_worker", "--burst", *flags, **PROMPT).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", *flags, **PROMPT).ends() == 0
     with pytest.raises(TaskFailed, match=r"DEAD: .*could not be stored: result.*Fraction"):
         taker.wait(0)
 
 
 def test_a_wait_is_woken_by_the_end_of_the_last_part(crew, callers, monkeypatch):
-    monkeypatch.setattr(wait, "FIRST_POLL_SECONDS", 100)
+    monkeypatch.setattr(wait, "FIRST_POLL_SECONDS", NEVER)
     step, [caller] = grow.enqueue(2), callers(1)
-    waiting = caller.start(lambda: (step.wait(100), step.flow.counts()["COMPLETED"]))
+    waiting = caller.start(lambda: (step.wait(2 * TIMEOUT), step.flow.counts()["COMPLETED"]))
     until(Link.objects.exists)
     crew.start(**PROMPT)
-    assert waiting.result(30) == (None, 4)
+    assert waiting.result(TIMEOUT) == (None, 4)
 
 
 def test_a_flow_continues_if_a_worker_is_killed_between_settle_and_release(crew, database, other_session, tmp_path):
@@ -76,24 +76,24 @@ def test_a_flow_continues_if_a_worker_is_killed_between_settle_and_release(crew,
     assert Link.objects.get().status == Link.Status.OPEN
     late = echo.using(queue_name="nobody's", expires=timedelta(seconds=0.1)).enqueue()
     crew.start("--queues", "default")
-    assert closing.wait(15) == "closed"
+    assert closing.wait(TIMEOUT) == "closed"
     with pytest.raises(TaskFailed, match="expired"):
-        late.wait(15)
+        late.wait(TIMEOUT)
 
 
 def test_a_wait_is_still_woken_after_losing_its_connections(crew, database, callers, monkeypatch, tmp_path):
-    monkeypatch.setattr(wait, "FIRST_POLL_SECONDS", 100)
+    monkeypatch.setattr(wait, "FIRST_POLL_SECONDS", NEVER)
     crew.start(**PROMPT)
     result = hold.enqueue("it", str(tmp_path / "go"))
     [caller] = callers(1)
-    waiting = caller.start(result.wait, 60)
+    waiting = caller.start(result.wait, 2 * TIMEOUT)
     until(Link.objects.exists)
     Link.objects.all().delete()
     assert database.terminate("dhara wait")
     assert database.value("SELECT pg_terminate_backend(%s, 5000)", caller.pid)
     until(Link.objects.exists)
     (tmp_path / "go").touch()
-    assert waiting.result(15) == "it"
+    assert waiting.result(TIMEOUT) == "it"
     until(lambda: not Link.objects.exists())
 
 

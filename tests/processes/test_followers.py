@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
@@ -25,9 +25,9 @@ def tell(result):
 
 
 def test_a_follower_starts_at_once(crew, database, tmp_path):
-    """The worker polls and sweeps only once a minute."""
+    """The worker neither polls nor sweeps."""
     (tmp_path / "follow.py").write_text(FOLLOW)
-    crew.start("--poll-interval", "60", DHARA_SWEEP_SECONDS=60, PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
+    crew.start("--poll-interval", str(NEVER), DHARA_SWEEP_SECONDS=NEVER, PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
     database.add("x", function="follow.end_badly", max_attempts=1)
     until(lambda: database.effects("DEAD: builtins.ValueError") == 1)
 
@@ -61,6 +61,6 @@ def test_a_burst_runs_the_held_tasks_of_followers_and_slots(crew, database, tmp_
     )
     (tmp_path / "held_settings.py").write_text("from tests.settings import *\nINSTALLED_APPS += ['held']")
     env = {"PYTHONPATH": f"{tmp_path}:{Path.cwd()}", "DJANGO_SETTINGS_MODULE": "held_settings"}
-    assert crew.run("dhara_worker", "--burst", "--poll-interval", "60", **env).ends(60) == 0
+    assert crew.run("dhara_worker", "--burst", "--poll-interval", str(NEVER), **env).ends() == 0
     assert (database.effects("followed"), database.effects("booked")) == (1, 1)
     assert database.rows("SELECT DISTINCT lease FROM dhara_task") == [(1,)], "none was handed back for its keys"

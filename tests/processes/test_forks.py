@@ -16,9 +16,9 @@ from tests.support.moving import redis_url  # noqa: F401
 from tests.support.polling import until
 from tests.support.processes import PROJECT, Crew
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
-NEW = {"DHARA_TEST_DEFAULTS": "1.1", "DHARA_LEASE_SECONDS": 30}
+NEW = {"DHARA_TEST_DEFAULTS": "1.1"}
 TASKS = """
 import os
 from django_dhara import task
@@ -61,7 +61,7 @@ def probe(database, tmp_path):
         # `env` gives the worker an interpreter of its own, which runs this project's manage.py.
         words = ["dhara_worker", "--burst", "--max-tasks-per-child", "1", *flags]
         probe.worker = crew.run(*words, prefix=["env"], **env)
-        assert probe.worker.ends(60) == 0
+        assert probe.worker.ends() == 0
         assert [database.history(task) for task in tasks] == [[], []]
         return [database.task(task)["result"] for task in tasks]
 
@@ -201,7 +201,6 @@ def report():
     assert len(spans) == len({span["context"]["trace_id"] for span in spans}) == 2
 
 
-@pytest.mark.versions
 @pytest.mark.parametrize(
     ("setup", "reason"),
     [

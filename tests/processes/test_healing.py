@@ -15,7 +15,7 @@ ONE_THREAD = ("--concurrency", "1")
 
 def finish(database, function, *args):
     task = UUID(function.enqueue(*args).id)
-    until(lambda: database.task(task)["finished_at"], 30)
+    until(lambda: database.task(task)["finished_at"])
     return database.task(task)
 
 
@@ -30,7 +30,7 @@ def test_a_helper_thread_replaces_a_connection_that_the_server_has_dropped(crew,
 
 @pytest.mark.parametrize("settings", [{"CONN_MAX_AGE": 600}, {}], ids=["persistent", "default"])
 def test_after_one_read_only_error_all_threads_get_fresh_connections(crew, database, settings):
-    crew.start(*ONE_THREAD, DHARA_TEST_DATABASE=json.dumps(settings), DHARA_LEASE_SECONDS=30)
+    crew.start(*ONE_THREAD, DHARA_TEST_DATABASE=json.dumps(settings))
     ways, alter = ["asyncio.run", "pool", "directly"], f"ALTER DATABASE {database.parameters['dbname']}"
     finish(database, outlasting.use_own_threads)  # this test's own connection is open from here on
     database.rows(f"{alter} SET default_transaction_read_only = on")
@@ -45,7 +45,7 @@ def test_after_one_read_only_error_all_threads_get_fresh_connections(crew, datab
 def test_the_connections_of_ended_threads_are_closed(crew, database):
     crew.start()
     assert finish(database, outlasting.use_own_threads)["state"] == "COMPLETED"
-    until(lambda: not database.clients("query = %s", "SELECT 'left behind'"), 5)
+    until(lambda: not database.clients("query = %s", "SELECT 'left behind'"))
 
 
 def test_the_connections_of_ended_threads_return_to_djangos_pool(crew, database):

@@ -12,7 +12,7 @@ from tests.support.polling import until
 pytestmark = pytest.mark.thorough
 
 #: The default settings. The test harness uses shorter intervals.
-DEFAULTS = {"DHARA_LEASE_SECONDS": 30, "DHARA_SWEEP_SECONDS": 5, "DHARA_POLL_SECONDS": 1}
+DEFAULTS = {"DHARA_SWEEP_SECONDS": 5, "DHARA_POLL_SECONDS": 1}
 SECONDS, WORKERS = 6.0, 4
 #: The seconds between two executions of each statement that an idle worker repeats, apart from its claim.
 INTERVALS = dict.fromkeys(["has_held", "meet", "own_retention"], 5)
@@ -36,6 +36,7 @@ def calls(database):
     database.rows("DROP EXTENSION pg_stat_statements")
 
 
+@pytest.mark.deadline
 def test_idle_workers_use_few_queries_and_little_cpu(crew, database, calls):  # K09
     workers = [crew.start(**DEFAULTS) for _ in range(WORKERS)]
     until(lambda: len(database.sessions("dhara listen%")) == len(workers))

@@ -10,7 +10,7 @@ import pytest
 
 from django_dhara.conf import OPTIONS
 from example_project.localdb.place import PROJECT
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import DEFAULTS
 
 # Starting the workers takes all cores for minutes, which would make the waits of other tests run out.
@@ -66,20 +66,20 @@ def test_a_hundred_workers_lose_no_lease_and_restart_without_using_an_attempt(cr
 
     def start_wave(alive):
         wave = [crew.run("dhara_worker", **TIMES, **pooler.env) for _ in range(WAVE)]
-        until(lambda: database.value(ALIVE) == alive, 120)
+        until(lambda: database.value(ALIVE) == alive, within=2 * TIMEOUT)
         return wave
 
     waves = [start_wave(alive) for alive in range(WAVE, WORKERS + 1, WAVE)]
     with steady_load(database) as sessions:
         # These tasks outlast a lease, so they are lost unless their workers renew in time.
         database.rows(ENQUEUE, "long", LEASE * 1.5, 300)
-        until(lambda: database.value(UNFINISHED, "long") == 0, 4 * LEASE)
+        until(lambda: database.value(UNFINISHED, "long") == 0, within=2 * TIMEOUT)
         for wave in waves:
             for worker in wave:
                 worker.signal(signal.SIGTERM)
-            assert [worker.ends(60) for worker in wave] == [0] * WAVE
+            assert [worker.ends() for worker in wave] == [0] * WAVE
             start_wave(WORKERS)
-    until(lambda: database.value(UNFINISHED, "short") == 0, 60)
+    until(lambda: database.value(UNFINISHED, "short") == 0)
 
     [(tasks, attempts_used)] = database.rows("SELECT count(*), sum(failures + lost + interrupted) FROM dhara_task")
     assert (attempts_used, database.effects()) == (0, 2 * tasks)  # each run marks its start and its end

@@ -23,7 +23,7 @@ def test_a_run_survives_holding_the_gil_for_longer_than_a_lease(crew, database, 
     task = database.add("", name, 11.0, function=f"tests.app.faults.{name}")
     until(lambda: database.effects(name) == 1)
     crew.start(**LEASE)
-    until(lambda: database.states(task, neighbour) == ["COMPLETED"] * 2, 40)
+    until(lambda: database.states(task, neighbour) == ["COMPLETED"] * 2)
     assert [database.task(id_)["lease"] for id_ in (task, neighbour)] == [1, 1]
     assert holder.stop() == 0
 
@@ -33,7 +33,7 @@ def test_a_run_that_holds_the_gil_keeps_its_lease_until_its_timeout(crew, databa
     task = database.add("", "holds", 25.0, function="tests.app.faults.hold_interpreter", timeout=9, max_attempts=1)
     until(lambda: database.effects("holds") == 1)
     crew.start(**LEASE)
-    until(lambda: database.states(task) == ["DEAD"], 35)
+    until(lambda: database.states(task) == ["DEAD"])
     row = database.task(task)
     assert database.history(task) == ["LOST"]
     assert (row["finished_at"] - row["started_at"]).total_seconds() > 9
@@ -42,11 +42,11 @@ def test_a_run_that_holds_the_gil_keeps_its_lease_until_its_timeout(crew, databa
 def test_the_backup_does_not_renew_the_leases_of_a_frozen_worker(crew, database):
     holder = crew.start(**LEASE)
     task = database.add("", "holds", 10.0, function="tests.app.faults.hold_interpreter")
-    until(lambda: database.sessions("dhara lease%"), 15)
+    until(lambda: database.sessions("dhara lease%"))
     with holder.frozen():
         crew.start(**LEASE)
-        until(lambda: database.task(task)["lease"] == 2, 30)
-    until(lambda: database.states(task) == ["COMPLETED"], 40)
+        until(lambda: database.task(task)["lease"] == 2)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lost"] == 1
 
 

@@ -7,11 +7,11 @@ from django_dhara.models import Task
 from tests.app.limited import PDF, book, call, mail, refund, render
 from tests.app.models import Effect
 from tests.app.tasks import count
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, TIMEOUT, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
-NO_POLL = {"DHARA_POLL_SECONDS": 60}
+NO_POLL = {"DHARA_POLL_SECONDS": NEVER}
 
 
 def marks():
@@ -36,7 +36,7 @@ def test_a_limit_applies_to_a_backlog_and_can_be_raised(crew, database, tmp_path
 
 def test_a_burst_waits_for_tokens_and_keeps_the_order(crew, database):
     enqueue_many([call.bind("api")] * 12 + [(refund if number % 3 else book).bind("a", number) for number in range(9)])
-    assert crew.run("dhara_worker", "--burst", **NO_POLL).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", **NO_POLL).ends() == 0
     assert [mark for mark in marks() if mark != "api"] == [f"a {number}" for number in range(9)]
     assert database.effects("api") == 12
     seconds = database.value(
@@ -50,7 +50,7 @@ def test_held_and_pending_tasks_share_a_worker_by_priority(crew):
     enqueue_many(each.using(priority=priority).bind(f"{priority} {each.name}") for each, priority in kinds * 3)
     # A worker that only learns of a limit from its first task puts that task back, and others can overtake it.
     env = {"DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.limited"]}', "DHARA_MAX_PREFETCH": 0}
-    assert crew.run("dhara_worker", "--burst", "--concurrency", "1", **env).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", "--concurrency", "1", **env).ends() == 0
     assert marks() == ["3 mail"] * 3 + ["2 count"] * 3 + ["1 mail", "1 count"] * 3 + ["0 mail"] * 3
 
 
@@ -69,7 +69,7 @@ def test_an_error_in_claiming_held_tasks_does_not_block_other_tasks(crew, databa
     try:
         held = render.using(priority=9).enqueue()
         crew.start().says("a statement failed")
-        count.enqueue("plain").wait(15)
+        count.enqueue("plain").wait(TIMEOUT)
     finally:
         database.rows("ALTER TABLE dhara_limit_key DROP CONSTRAINT broken")
-    held.wait(15)
+    held.wait(TIMEOUT)

@@ -19,17 +19,16 @@ from django_dhara import enqueue_many, limits, pause, resume
 from tests.app.recorded import PACE, SLOTS, load, occupy, paced
 from tests.support import effort
 from tests.support.failover import between
-from tests.support.polling import WaitExpired, until
+from tests.support.polling import until
 from tests.support.processes import Crew
 from tests.support.upgrades import connected
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.lease(2)]
 
 SECONDS = effort.times(60)
 OLDER, NEWER, RAISED, LOWERED = 6, 3, 5, 2
 #: The limit in each worker's code, in the order in which the workers start.
 CODES = (OLDER, OLDER, NEWER, NEWER)
-TIMEOUT = 60
 
 AUDIT = """
 CREATE SCHEMA audit;
@@ -74,12 +73,7 @@ class Trial:
         self.workers = [self.start(place) for place in range(len(CODES))]
 
     def wait_for(self, statement, *values):
-        try:
-            until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), TIMEOUT)
-        except WaitExpired as error:
-            left = self.crew.database.rows("SELECT to_json(task) FROM dhara_task AS task WHERE finished_at IS NULL")
-            error.add_note(f"{len(left)} tasks are left: {left[:5]}")
-            raise
+        until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values))
 
     def start(self, place):
         flags = ("--queues", f"default,own{place}", "--concurrency", "2", "--no-schedule")
@@ -163,7 +157,7 @@ class Trial:
         self.crew.database = standby.database
         connections["pair"].close()
         for worker in self.workers:  # one that sent no statement in between has not noticed an outage
-            worker.says("has found a new primary", seconds=TIMEOUT)
+            worker.says("has found a new primary")
         gate.touch()
         self.drain()
         self.hits.update(["failover"])

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.children import children_of, lives, where
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
@@ -28,14 +28,15 @@ def breaks(tmp_path):
 @pytest.mark.parametrize("part", ["control loop", "settling", "ears"])
 def test_the_worker_exits_if_its_control_loop_crashes(crew, database, breaks, part):
     worker = crew.start(**breaks.env)
-    waiting = database.add("leave_thread", "leaves", 60.0)  # a thread that the interpreter would wait for
+    waiting = database.add("leave_thread", "leaves", NEVER)  # a thread that the interpreter would wait for
     until(lambda: database.states(waiting) == ["COMPLETED"])
-    running = database.add("anap", "running", 60.0)
+    running = database.add("anap", "running", NEVER)
     until(lambda: database.effects("running") == 1)
     breaks(part)
     database.add("count", "next")
-    assert worker.ends(10) == 1
+    assert worker.ends() == 1
     worker.says("The control loop of worker", f"tests.app.vandal.Broken: {part}")
+    crew.rescue(worker)
     crew.start()
     until(lambda: database.effects("running") == 2)  # it was handed back, or rescued
     assert database.states(running) == ["RUNNING"]
@@ -56,7 +57,7 @@ def test_the_worker_exits_if_one_of_its_threads_crashes(crew, database, breaks, 
     until(lambda: database.states(*before) == ["COMPLETED"] * 2)
     breaks(part)
     task = database.add(name, *args)
-    assert worker.ends(15) == 1
+    assert worker.ends() == 1
     worker.says("has crashed", f"tests.app.vandal.Broken: {part}", "is stopping: its thread")
     crew.start()
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -79,7 +80,7 @@ def test_a_child_whose_reader_crashes_exits_and_is_replaced(crew, database, brea
 def test_a_function_that_closes_all_files_ends_the_process(crew, database):
     worker = crew.start("--drain-timeout", "1")
     database.add("close_everything", function="tests.app.faults.close_everything", max_attempts=1)
-    assert worker.ends(15) != 0
+    assert worker.ends() != 0
 
 
 BAD_LOG = """
@@ -96,6 +97,7 @@ LOGGING["root"]["handlers"] = ["stderr", "bad"]
 """
 
 
+@pytest.mark.lease(2)
 @pytest.mark.parametrize(
     "what",
     [
@@ -112,7 +114,7 @@ def test_a_slow_or_failing_log_handler_does_not_lose_leases(crew, database, tmp_
     until(lambda: database.effects("long") == 1)
     assert database.terminate("dhara worker%")  # each lost session logs a warning
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 5)
+    until(lambda: database.states(after) == ["COMPLETED"])
     until(lambda: database.states(task) == ["COMPLETED"])
     assert (database.task(task)["lost"], database.effects("long")) == (0, 1)
     assert worker.stop() == 0

@@ -52,7 +52,7 @@ def messages_of(worker):
 def test_the_terminal_has_one_format_with_durations_and_states(crew, database, debug):
     done, dead = database.add("warn_in_log"), database.add("fail", max_attempts=1)
     worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=debug)
-    assert worker.ends(30) == 0
+    assert worker.ends() == 0
     messages, message = messages_of(worker), database.value("SELECT message FROM dhara_attempt")
     assert "shop: from a\\nfunction" in messages
     completed = [f"COMPLETED tests.app.tasks.warn_in_log finished after TIME [{done}]"]
@@ -71,7 +71,7 @@ def test_in_debug_mode_each_retry_and_snooze_has_a_line(crew, database, tmp_path
     snoozed = database.add("", function="naps.later")
     failed = [database.add("fail"), database.add("fail")]
     worker = crew.run("dhara_worker", "--burst", **SILENT, DHARA_TEST_DEBUG=1, PYTHONPATH=tmp_path)
-    assert worker.ends(30) == 0
+    assert worker.ends() == 0
     messages = messages_of(worker)
     assert f"PENDING   naps.later snoozed after TIME [{snoozed}]" in messages
     assert f"DEAD      quits.now failed permanently after TIME on attempt 1: Discard: no stock [{dead}]" in messages
@@ -112,7 +112,7 @@ def test_identical_deaths_log_one_line_each_and_only_one_traceback(crew, databas
             """'{"args": [], "kwargs": {}}', 1 FROM generate_series(1, 100)"""
         )
     worker = crew.start("--log-format", "json")
-    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state = 'DEAD'") == 1000, 60)
+    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state = 'DEAD'") == 1000)
     assert worker.stop() == 0
     lines = told(worker)
     dead = [each for each in lines if each.get("event") == "task.dead"]
@@ -129,7 +129,7 @@ def test_an_unreachable_database_does_not_flood_the_log(crew, database, proxy):
     worker = crew.start("--log-format", "json", **proxy.env)
     proxy.refuses = True
     assert proxy.cut()
-    until(lambda: proxy.refused >= 8, 60)
+    until(lambda: proxy.refused >= 8)
     proxy.refuses = False
     until(lambda: "database.back" in events_of(worker))
     lines = told(worker)
@@ -143,11 +143,12 @@ def test_an_unreachable_database_does_not_flood_the_log(crew, database, proxy):
 def test_a_database_that_comes_and_goes_does_not_flood_the_log(crew, database, proxy):
     worker = crew.start("--log-format", "json", **proxy.env)
     for _ in range(20):
-        until(proxy.cut)
-        until(lambda: database.sessions("dhara worker%"))
-    until(lambda: "database.back" in events_of(worker))
-    away = events_of(worker).count("database.lost")
-    assert away == events_of(worker).count("database.back") <= 2
+        before = database.sessions("dhara worker%")
+        assert proxy.cut()
+        until(lambda before=before: not before & database.sessions("dhara worker%"))
+        until(lambda: database.clients("application_name ~ '^dhara worker' AND query ~ 'dhara:claim'"))
+    assert worker.stop() == 0
+    assert 0 < events_of(worker).count("database.lost") == events_of(worker).count("database.back") <= 2
     assert len(told(worker)) < 15
 
 

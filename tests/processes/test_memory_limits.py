@@ -33,7 +33,7 @@ def test_a_worker_that_leaks_finishes_its_tasks_and_exits(crew, database, flags,
 
 def test_a_limit_below_the_size_of_an_idle_worker_is_an_error(crew):
     worker = crew.run("dhara_worker", "--max-memory-mb", "5")
-    assert worker.ends(30) == 1
+    assert worker.ends() == 1
     assert "before its first task, but MAX_MEMORY_MB is 5. Raise that limit" in worker.log
 
 
@@ -42,7 +42,7 @@ def test_a_child_is_replaced_after_the_run_in_which_it_grew(crew, database, limi
     worker = crew.start("--processes", "1", "--max-child-memory-mb", str(limit))
     for megabytes in 1, 1, 300, 1:
         task = database.add("", "leaked", megabytes, **LEAK)
-        until(lambda task=task: database.states(task) == ["COMPLETED"], 30)
+        until(lambda task=task: database.states(task) == ["COMPLETED"])
     ran = database.rows("SELECT worker, count(*) FROM app_effect GROUP BY worker ORDER BY min(id)")
     assert ([number for _, number in ran], attempts_used(database)) == (runs_by_child, 0)
     until(lambda: not lives(int(ran[0][0])))
@@ -60,5 +60,5 @@ def test_the_child_of_a_suspect_has_the_same_limit(crew, database, flags):
     crew.start("--max-child-memory-mb", "300", *flags)
     for megabytes in 1, 300, 1:
         task = database.add("", "leaked", megabytes, lost=1, **LEAK)
-        until(lambda task=task: database.states(task) == ["COMPLETED"], 30)
+        until(lambda task=task: database.states(task) == ["COMPLETED"])
     assert database.rows("SELECT count(*) FROM app_effect GROUP BY worker ORDER BY min(id)") == [(2,), (1,)]

@@ -16,7 +16,7 @@ from django.test import Client
 from django.urls import include, path
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import free_port
 
 pytestmark = pytest.mark.thorough
@@ -29,7 +29,7 @@ urlpatterns = [path("dhara/", include("django_dhara.metrics.urls"))]
 
 
 def fetch(port, what="/metrics", host="127.0.0.1"):
-    with urllib.request.urlopen(f"http://{host}:{port}{what}", timeout=10) as response:
+    with urllib.request.urlopen(f"http://{host}:{port}{what}", timeout=TIMEOUT) as response:
         return response.read().decode()
 
 
@@ -119,7 +119,7 @@ def test_counters_never_decrease_while_statistics_are_written(scraped, database)
             """'default', 'tests.app.tasks.add', '{"args": [1], "kwargs": {}}' FROM generate_series(1, 500)"""
         )
         until(partial(there_are, number))
-    until(lambda: database.value("SELECT coalesce(sum(completed), 0) FROM dhara_minute") == 1500, 20)
+    until(lambda: database.value("SELECT coalesce(sum(completed), 0) FROM dhara_minute") == 1500)
     seen.append(worker.scrape()[key])
     assert seen == sorted(seen)
     assert seen[-1] == 1500
@@ -134,7 +134,7 @@ def test_lost_leases_rescues_and_lost_sessions_are_counted(scraped, crew, databa
         rescuer = scraped(DHARA_LEASE_SECONDS=1)
         until(lambda: rescuer.scrape().get(("dhara_tasks_rescued_total", "default")) == 1)
         assert database.terminate("dhara worker%")
-    until(lambda: victim.scrape().get(("dhara_leases_lost_total", "default")) == 1, 30)
+    until(lambda: victim.scrape().get(("dhara_leases_lost_total", "default")) == 1)
     assert victim.scrape()["dhara_database_errors_total", "lost", "worker"] >= 1
     assert victim.scrape()["dhara_database_connects_total", "worker"] >= 2
 
@@ -172,7 +172,7 @@ def test_unknown_paths_return_404_and_malformed_requests_do_no_harm(scraped, dat
 def test_a_port_in_use_gives_a_one_line_error(crew):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         worker = crew.run("dhara_worker", "--metrics-port", str(listener.getsockname()[1]))
-        assert worker.ends(30) == 1
+        assert worker.ends() == 1
     last = worker.log.splitlines()[-1]
     assert last.startswith("CommandError: --metrics-port: cannot listen on 127.0.0.1 port ")
     assert "Traceback" not in worker.log
@@ -182,17 +182,18 @@ def test_a_port_in_use_gives_a_one_line_error(crew):
 @pytest.mark.parametrize("port", ["65536", "-1", "http", "9.5"])
 def test_an_invalid_port_gives_a_one_line_error(crew, port):
     worker = crew.run("dhara_worker", f"--metrics-port={port}")
-    assert worker.ends(30) == 2
+    assert worker.ends() == 2
     assert "must be a port from 0 to 65535" in worker.log.splitlines()[-1]
 
 
-def test_a_draining_worker_reports_it_in_its_metrics(scraped, database):
+def test_a_draining_worker_reports_it_in_its_metrics(scraped, database, tmp_path):
     worker = scraped()
-    database.add("nap", "slow", 3)
+    database.add("hold", "slow", str(tmp_path / "go"))
     until(lambda: database.effects("slow"))
     worker.signal(signal.SIGTERM)
     found = until(lambda: (now := worker.scrape())["dhara_worker_draining",] == 1 and now)
     assert found["dhara_worker_inflight", "running"] == 1
+    (tmp_path / "go").touch()
     assert worker.ends() == 0
 
 

@@ -10,7 +10,7 @@ from django.db import transaction
 from django_dhara import cancel, revive
 from django_dhara.models import Task
 from django_dhara.states import State
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -27,7 +27,7 @@ def cancel_at_random_moments(database, tasks, earlier=0):
     """Cancel each task at about the time when it should start, with a random offset."""
     answers = {}
     for place in sorted(range(len(tasks)), key=lambda place: place + random.uniform(-60, 60)):
-        until(lambda place=place: database.value(STARTED) - earlier >= min(place - 20, len(tasks) - 40), 60)
+        until(lambda place=place: database.value(STARTED) - earlier >= min(place - 20, len(tasks) - 40))
         answers[tasks[place]] = cancel(tasks[place])
     return answers
 
@@ -36,8 +36,7 @@ def runs_of(database):
     return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
 
 
-# Beside a chaos run, the workers outrun the operator, and several rounds of 1,000 tasks exceed the time limit.
-@pytest.mark.parametrize("many", [300, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.alone])])
+@pytest.mark.parametrize("many", [300, pytest.param(1000, marks=pytest.mark.slow)])
 def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many):  # G01
     for _ in range(2):
         crew.start("--concurrency", "5")
@@ -49,12 +48,12 @@ def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many
             added = [brief(database, f"task {n}", bool(n % 2)) for n in range(len(tasks), len(tasks) + many)]
         answers.update(cancel_at_random_moments(database, added, len(tasks)))
         tasks.extend(added)
-        until(lambda: database.value(UNFINISHED) == 0, 60)
+        until(lambda: database.value(UNFINISHED) == 0)
         rarest = min([*answers.values()].count(answer) for answer in ("canceled", "requested", "finished"))
         asked = [task for task in tasks if answers[task] == "requested"]
         return rarest >= many / 50 and "CANCELED" in database.states(*asked)
 
-    until(race, 60, what="each answer of cancel(), and a running task that obeys")
+    until(race, what="each answer of cancel(), and a running task that obeys")
     told, runs = Counter(answers.values()), runs_of(database)
     assert sum(told.values()) == len(tasks)
     ends = {"canceled": {"CANCELED"}, "requested": {"CANCELED", "COMPLETED"}, "finished": {"COMPLETED"}}
@@ -100,14 +99,14 @@ def test_a_task_canceled_by_sql_while_running_stays_canceled(crew, database, tmp
 
 
 def test_a_busy_worker_without_notify_learns_of_a_cancel_in_time(crew, database):  # G06
-    worker = crew.start("--concurrency", "1", DHARA_NOTIFY="false", DHARA_POLL_SECONDS=1)
+    worker = crew.start("--concurrency", "1", DHARA_NOTIFY="false", DHARA_POLL_SECONDS=1, DHARA_LEASE_SECONDS=NEVER)
     task = database.add("until_told", "told", "canceled")
     waiting = database.add("count", "waiting")
     until(lambda: database.effects("told") == 1)
     assert database.states(task, waiting) == ["RUNNING", "PENDING"], "there was a free slot"
     assert not database.sessions("dhara listen%"), "it listens"
     assert cancel(task) == "requested"
-    until(lambda: database.effects("told was told") == 1, 5 * 1.0)  # the poll interval, on a busy machine
+    until(lambda: database.effects("told was told") == 1)
     until(lambda: database.states(task, waiting) == ["CANCELED", "COMPLETED"])
     assert worker.lives
 

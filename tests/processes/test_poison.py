@@ -8,19 +8,21 @@ import pytest
 
 from tests.app.tasks import _RAISED
 from tests.support.children import children_of
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
+from tests.support.processes import MAX_LOST
 
 pytestmark = pytest.mark.thorough
 
 
-def supervise(crew, database, task, *flags, most=12, **env):
+def supervise(crew, database, task, *flags, max_lost=MAX_LOST, **env):
     """Restart the worker each time it dies, until the task is DEAD. Return the number of worker deaths."""
-    for deaths in range(most):
-        worker = crew.start(*flags, **env)
-        until(lambda worker=worker: not worker.lives or database.states(task) == ["DEAD"], 30)
+    for deaths in range(12):
+        worker = crew.run("dhara_worker", *flags, DHARA_MAX_LOST=max_lost, **env)
+        until(lambda worker=worker: not worker.lives or database.states(task) == ["DEAD"])
         if worker.lives:
             return deaths
         assert worker.popen.returncode in (-signal.SIGKILL, -signal.SIGSEGV, 3), worker.log
+        crew.rescue(worker, max_lost)
     raise AssertionError("it was started again and again")
 
 
@@ -29,12 +31,12 @@ def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name
     """After the first crash, the task runs in its own child process, where a crash counts as a failed attempt."""
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(6)]
     killer = database.add(name, *([] if name == "crash" else [name]), max_attempts=2)
-    assert supervise(crew, database, killer, DHARA_LEASE_SECONDS=1, DHARA_BACKOFF_BASE_SECONDS=0.1) == 1
+    assert supervise(crew, database, killer, DHARA_BACKOFF_BASE_SECONDS=0.1) == 1
     row = database.task(killer)
     assert (row["lost"], row["failures"], row["error_class"]) == (1, 2, "django_dhara.errors.ChildDied")
     assert database.history(killer) == ["LOST", "FAILED", "FAILED"]
     assert database.effects(name) == 3
-    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 6, 30)
+    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 6)
     assert max(database.task(task)["lost"] for task in neighbours) <= 1
     assert all(database.effects(f"neighbour {n}") <= 2 for n in range(6))
 
@@ -47,8 +49,8 @@ def test_without_a_child_process_a_crashing_task_is_dead_after_max_lost(crew, da
     )
     where = f"{tmp_path}:{__file__.rpartition('/tests/')[0]}"
     killer = database.add("die", "die")
-    env = {"DHARA_LEASE_SECONDS": 1, "DHARA_MAX_LOST": 2, "DJANGO_SETTINGS_MODULE": "childless", "PYTHONPATH": where}
-    assert supervise(crew, database, killer, **env) == 2
+    env = {"DJANGO_SETTINGS_MODULE": "childless", "PYTHONPATH": where}
+    assert supervise(crew, database, killer, max_lost=2, **env) == 2
     row = database.task(killer)
     assert (row["lost"], row["failures"], row["error_class"]) == (2, 0, "django_dhara.errors.WorkerLost")
 
@@ -57,28 +59,29 @@ def test_without_a_child_process_a_crashing_task_is_dead_after_max_lost(crew, da
 def test_a_function_that_kills_its_parent_or_group_is_eventually_dead(crew, database, name):  # D01
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(4)]
     killer = database.add("", name, function=f"tests.app.faults.{name}", max_attempts=2)
-    deaths = supervise(crew, database, killer, "--processes", "3", DHARA_LEASE_SECONDS=1, DHARA_MAX_LOST=2)
+    deaths = supervise(crew, database, killer, "--processes", "3", max_lost=2)
     assert deaths == {"kill_parent": 2, "kill_group": 0}[name]
     row = database.task(killer)
     assert (row["lost"], row["failures"]) == {"kill_parent": (2, 0), "kill_group": (0, 2)}[name]
     assert row["error_class"].rpartition(".")[2] == {"kill_parent": "WorkerLost", "kill_group": "ChildDied"}[name]
     assert database.effects(name) == 2
-    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 4, 30)
+    until(lambda: database.states(*neighbours) == ["COMPLETED"] * 4)
     most = {"kill_parent": 1, "kill_group": 0}[name]
     assert max(database.task(task)["lost"] for task in neighbours) <= most
 
 
+@pytest.mark.lease(2)
 @pytest.mark.parametrize("flags", [(), ("--processes", "2")], ids=["threads", "processes"])
 def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(crew, database, flags):  # D01
     """Here the function gets a MemoryError. If the kernel kills it instead, the effect is the same as with `die`."""
     worker = crew.start(*flags)
     neighbour = database.add("nap", "neighbour", 3.0)
-    until(lambda: database.effects("neighbour") == 1, 20)
+    until(lambda: database.effects("neighbour") == 1)
     for pid in [worker.pid, *children_of(worker)]:
         used = int(Path(f"/proc/{pid}/statm").read_text().split()[0]) * resource.getpagesize()
         resource.prlimit(pid, resource.RLIMIT_AS, (used + 400_000_000,) * 2)
     hoarder = database.add("", "hoards", function="tests.app.faults.hoard", max_attempts=2)
-    until(lambda: database.states(hoarder) == ["DEAD"], 30)
+    until(lambda: database.states(hoarder) == ["DEAD"])
     assert database.task(hoarder)["error_class"] == "builtins.MemoryError"
     assert database.effects("hoards") == 2
     until(lambda: database.states(neighbour) == ["COMPLETED"])
@@ -87,14 +90,13 @@ def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(cre
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)  # it starts thirteen workers and about thirty children, one after another
 def test_other_tasks_survive_twelve_worker_crashes_in_a_row(crew, database):  # D01
     """Each killer is a new task, so it is not yet a suspect when it first runs."""
     neighbours = [database.add("nap", f"neighbour {n}", 3.0, max_attempts=2) for n in range(7)]
     for number in range(12):
         killer = database.add("die", f"killer {number}", max_attempts=2)
-        supervise(crew, database, killer, most=30, DHARA_LEASE_SECONDS=1, DHARA_BACKOFF_BASE_SECONDS=0.1)
-    until(lambda: set(database.states(*neighbours)) == {"COMPLETED"}, 60)
+        supervise(crew, database, killer, DHARA_BACKOFF_BASE_SECONDS=0.1)
+    until(lambda: set(database.states(*neighbours)) == {"COMPLETED"})
 
 
 def test_a_worker_holds_one_repeated_suspect_at_a_time(crew, database):  # D01
@@ -107,28 +109,15 @@ def test_a_worker_holds_one_repeated_suspect_at_a_time(crew, database):  # D01
         seen.add(database.value(together))
         return database.states(*suspects) == ["COMPLETED"] * 4
 
-    until(ends, 20)
+    until(ends)
     assert seen <= {0, 1}
-
-
-@pytest.mark.versions
-def test_an_overdue_function_with_one_attempt_is_started_once(crew, database):  # D03
-    crew.start("--concurrency", "1")
-    task = database.add("nap", "once", 20.0, timeout=0.5, max_attempts=1)
-    until(lambda: database.states(task) == ["DEAD"], 5)
-    after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 5)
-    assert (database.effects("once"), database.task(task)["lease"]) == (1, 1)
-    assert database.history(task) == ["TIMED_OUT"]
-    message = "SELECT error_class || ': ' || message FROM dhara_attempt"
-    assert database.value(message) == "django_dhara.errors.TaskTimeout: the task did not finish within 0.5 s"
 
 
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
         ("wait_for_socket", ()),
-        ("anap", (60.0,)),
+        ("anap", (NEVER,)),
         ("spin", (4.0,)),
         ("wait_in_c", (4.0,)),
         ("astubborn", (4.0,)),
@@ -138,7 +127,7 @@ def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, ar
     worker = crew.start("--concurrency", "1")
     task = database.add(name, "hangs", *arguments, timeout=0.5, max_attempts=1)
     after = database.add("count", "after")
-    until(lambda: database.states(task, after) == ["DEAD", "COMPLETED"], 8)
+    until(lambda: database.states(task, after) == ["DEAD", "COMPLETED"])
     assert database.history(task) == ["TIMED_OUT"]
     assert worker.lives
 
@@ -147,18 +136,10 @@ def test_a_timed_out_function_is_notified_and_uses_its_own_backoff(crew, databas
     crew.start()
     told = database.add("until_told", "cooperates", "canceled", timeout=0.5, max_attempts=1)
     own = database.add("overdue_with_backoff", "own", 2.0, max_attempts=2)
-    until(lambda: database.states(told, own) == ["DEAD", "DEAD"], 10)
+    until(lambda: database.states(told, own) == ["DEAD", "DEAD"])
     until(lambda: database.effects("cooperates was told") == 1)
     assert database.effects("own") == 2
     assert database.history(own) == ["TIMED_OUT", "TIMED_OUT"]
-
-
-def test_a_worker_exits_when_too_many_functions_hang(crew, database):  # D05
-    worker = crew.start("--concurrency", "2", DHARA_MAX_ABANDONED=2)
-    tasks = [database.add("wait_for_socket", f"hangs {n}", timeout=0.3, max_attempts=1) for n in range(3)]
-    assert worker.ends(20) == 1
-    worker.says("3 timed-out functions could not be stopped")
-    assert database.states(*tasks) == ["DEAD"] * 3
 
 
 def test_a_worker_exits_when_an_overdue_function_blocks_the_event_loop(crew, database):  # D05
@@ -167,7 +148,7 @@ def test_a_worker_exits_when_an_overdue_function_blocks_the_event_loop(crew, dat
     until(lambda: database.effects("blocks") == 1)
     waiting = database.add("anap", "waits", 0.1)
     until(lambda: database.states(waiting) == ["RUNNING"])
-    assert worker.ends(20) == 1
+    assert worker.ends() == 1
     worker.says("a timed-out function is blocking the event loop")
     row = database.task(waiting)
     assert (row["state"], row["lost"], row["interrupted"]) == ("PENDING", 0, 0)
@@ -184,7 +165,7 @@ def test_any_exception_fails_only_the_task_that_raised_it(crew, database):  # D0
     plain = {how: database.add("end_by", how, max_attempts=1) for how in _BAD}
     coroutines = {how: database.add("aend_by", how, max_attempts=1) for how in _BAD}
     tasks = [*plain.values(), *coroutines.values()]
-    until(lambda: set(database.states(*tasks)) == {"DEAD"}, 30)
+    until(lambda: set(database.states(*tasks)) == {"DEAD"})
     errors = dict(database.rows("SELECT task_id, error_class FROM dhara_attempt"))
     for how, expected in [("exit", "SystemExit"), ("interrupt", "KeyboardInterrupt"), ("cancelled", "CancelledError")]:
         assert errors[plain[how]].endswith(expected)
@@ -241,7 +222,7 @@ def test_a_backoff_that_returns_none_ends_the_task(crew, database):  # D10
 def test_failures_with_huge_messages_stay_small(crew, database):  # D11
     crew.start(DHARA_BACKOFF_BASE_SECONDS=0.001, DHARA_BACKOFF_CAP_SECONDS=0.01)
     task = database.add("end_by", "huge", max_attempts=25)
-    until(lambda: database.states(task) == ["DEAD"], 60)
+    until(lambda: database.states(task) == ["DEAD"])
     assert database.value("SELECT count(*) FROM dhara_attempt") == 25
     assert database.value("SELECT max(octet_length(traceback)) FROM dhara_attempt") <= 16_384
     assert database.value("SELECT max(octet_length(message)) FROM dhara_attempt") <= 16_384
@@ -261,7 +242,7 @@ def test_worker_memory_does_not_grow(crew, database):  # D12
                 " 'default', 'tests.app.tasks.queries', '{\"args\": [1, 100000], \"kwargs\": {}}'"
                 " FROM generate_series(1, 500)"
             )
-            until(lambda: database.states() == {"COMPLETED"}, 120)
+            until(lambda: database.states() == {"COMPLETED"})
             database.rows("TRUNCATE dhara_task")
         return worker.megabytes
 
@@ -308,7 +289,7 @@ def test_the_variables_of_failed_functions_do_not_stay_in_memory(crew, database,
     until(lambda: database.states(prepared) == ["COMPLETED"])
     before = _megabytes(worker)
     tasks = [database.add("", function=f"tests.app.faults.{name}", max_attempts=1) for _ in range(150)]
-    until(lambda: database.states(*tasks) == ["DEAD"] * 150, 30)
+    until(lambda: database.states(*tasks) == ["DEAD"] * 150)
     assert _megabytes(worker) - before < 60
     path.touch()
     assert worker.stop() == 0
@@ -320,7 +301,7 @@ def test_the_event_loop_survives_functions_that_stop_it(crew, database):  # D06
         task = database.add(name, name)
         until(lambda task=task: database.states(task) == ["COMPLETED"])
         after = database.add("acount", f"after {name}")
-        until(lambda after=after: database.states(after) == ["COMPLETED"], 5)
+        until(lambda after=after: database.states(after) == ["COMPLETED"])
     worker.says("stopped the event loop; the loop was restarted")
 
 

@@ -9,7 +9,7 @@ import pytest
 from django_dhara import lifecycle
 from django_dhara.pruning import old_tasks
 from django_dhara.states import State
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 from tests.support.processes import Database
 
 pytestmark = pytest.mark.thorough
@@ -60,6 +60,7 @@ def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
     assert database.value("SELECT count(*) FROM dhara_attempt WHERE ended = 'LOST'") == number / 2
 
 
+@pytest.mark.lease(2)
 def test_workers_keep_running_and_keep_leases_when_connections_run_out(server_crew, server):  # I15
     crew, database = server_crew, server.database
     database.rows("CREATE ROLE many LOGIN")  # a superuser would get the reserved connections
@@ -79,7 +80,7 @@ def test_workers_keep_running_and_keep_leases_when_connections_run_out(server_cr
         connection.close()
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 8)
     assert {database.task(task)["lost"] for task in tasks} == {0}
-    until(lambda: database.states(*late) == ["COMPLETED"] * 3, 30)
+    until(lambda: database.states(*late) == ["COMPLETED"] * 3)
     assert all(worker.lives for worker in workers)
     assert [worker.stop() for worker in workers] == [0] * 4
     database.rows("DROP OWNED BY many")
@@ -110,28 +111,29 @@ print("answer", cancel(task.id), count.get_result(task.id).state, revive(task.id
 """
 
 
+@pytest.mark.lease(2)
 def test_the_tables_may_live_in_a_schema_of_their_own(crew, database):  # I18
     database.rows("DROP SCHEMA IF EXISTS jobs CASCADE")
     database.rows("CREATE SCHEMA jobs")
     env = {"DHARA_TEST_DATABASE": json.dumps({"OPTIONS": {"options": "-c search_path=jobs"}})}
     migrated = crew.run("migrate", "--run-syncdb", "-v0", **env)
-    assert migrated.ends(60) == 0, migrated.log
+    assert migrated.ends() == 0, migrated.log
     inside = Database(**database.parameters, options="-c search_path=jobs")
     try:
         crew.database = inside
         worker = crew.start(**env)
         shell = crew.run("shell", "-c", ENQUEUE, **env)
-        assert shell.ends(30) == 0, shell.log
+        assert shell.ends() == 0, shell.log
         assert "answer canceled CANCELED True" in shell.log
         until(lambda: inside.rows("SELECT state FROM dhara_task") == [("COMPLETED",)] * 2)
         assert (inside.effects("in a schema"), inside.effects("later")) == (1, 1)
-        lost = inside.add("doze", "lost", 60.0)
+        lost = inside.add("doze", "lost", NEVER)
         until(lambda: inside.effects("lost") == 1)
         worker.kill()
         other = crew.start(**env)
         until(lambda: inside.history(lost) == ["LOST"])
         prune = crew.run("dhara_prune", "--completed-days", "0", **env)
-        assert (prune.ends(30), "COMPLETED: 1 deleted" in prune.log) == (0, True), prune.log
+        assert (prune.ends(), "COMPLETED: 1 deleted" in prune.log) == (0, True), prune.log
         assert database.value("SELECT count(*) FROM public.dhara_task") == 0
         other.kill()
     finally:
@@ -142,9 +144,9 @@ def test_the_tables_may_live_in_a_schema_of_their_own(crew, database):  # I18
 
 def test_a_rescued_task_runs_before_newer_tasks_of_lower_priority(crew, database):  # L01
     victim = crew.start("--concurrency", "1")
-    task = database.add("doze", "first", 30.0, priority=9)
+    task = database.add("doze", "first", NEVER, priority=9)
     until(lambda: database.effects("first") == 1)
-    victim.kill()
+    crew.rescue(victim)
     for n in range(50):
         database.add("nap", f"lesser {n}", 0.3, priority=0)
     crew.start("--concurrency", "1")

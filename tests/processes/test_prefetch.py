@@ -3,14 +3,14 @@
 import pytest
 
 from django_dhara.worker.claim.prefetch import MixedClaimSizer, Prefetch
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
 _FILL = """
 INSERT INTO dhara_task (id, backend, queue, function, payload, run_at)
 SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.' || CASE WHEN n = ANY (%s) THEN 'nap' ELSE 'add' END,
-       jsonb_build_object('args', CASE WHEN n = ANY (%s) THEN '["long", 10]' ELSE '[1, 2]' END::jsonb,
+       jsonb_build_object('args', CASE WHEN n = ANY (%s) THEN '["long", 600]' ELSE '[1, 2]' END::jsonb,
                           'kwargs', '{}'::jsonb),
        now() - interval '1 hour' + n * interval '1 millisecond'
 FROM generate_series(1, 1000) AS n
@@ -21,7 +21,7 @@ _LONG, _SHORT = "function = 'tests.app.tasks.nap'", "function = 'tests.app.tasks
 def test_no_short_task_waits_for_a_long_one_among_them(crew, database):
     database.rows(_FILL, [500], [500])
     crew.start("--concurrency", "4")
-    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 999, 9)
+    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 999)
     assert database.rows(f"SELECT state FROM dhara_task WHERE {_LONG}") == [("RUNNING",)]
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
 
@@ -31,7 +31,7 @@ def test_prefetched_tasks_go_to_another_worker_when_all_slots_are_busy(crew, dat
     crew.start("--concurrency", "2")
     until(lambda: database.effects("long") == 2)
     crew.start("--concurrency", "2")
-    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 998, 9)
+    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 998)
     assert database.rows(f"SELECT DISTINCT state FROM dhara_task WHERE {_LONG}") == [("RUNNING",)]
 
 
@@ -39,15 +39,15 @@ def test_after_many_brief_functions_long_ones_still_get_all_threads(crew, databa
     database.rows(_FILL, [], [])
     crew.start("--concurrency", "8")
     until(lambda: database.states() == {"COMPLETED"})
-    long = [database.add("nap", "side by side", 3) for _ in range(8)]
-    until(lambda: database.effects("side by side") == 8, 3)
+    long = [database.add("nap", "side by side", NEVER) for _ in range(8)]
+    until(lambda: database.effects("side by side") == 8)
     assert database.states(*long) == ["RUNNING"] * 8
 
 
 def test_an_idle_worker_claims_only_as_much_of_a_burst_as_it_can_start(crew, database):
     database.rows(_FILL, [], [])
     crew.start("--concurrency", "2", DHARA_POLL_SECONDS=0.05)
-    until(lambda: database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.states() == {"COMPLETED"})
     claims = (
         "SELECT max(query_start) FROM pg_stat_activity WHERE datname = current_database() AND query ~ '^/. dhara:claim'"
     )
@@ -63,7 +63,7 @@ def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
     """Single-attempt tasks are prefetched behind one that kills its worker. They have not started, so they run."""
     database.add("seem_fast", False)
     worker = crew.start("--concurrency", "1")
-    until(lambda: database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.states() == {"COMPLETED"})
     database.rows(
         """
         INSERT INTO dhara_task (id, backend, queue, function, payload, max_attempts, priority)
@@ -75,8 +75,9 @@ def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
     )
     until(lambda: not worker.lives)
     assert database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'") > 1
+    crew.rescue(worker)
     crew.start()
-    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')") == 0, 40)
+    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')") == 0)
     assert database.states() == {"COMPLETED"}
     assert database.value("SELECT max(count) FROM (SELECT count(*) FROM app_effect GROUP BY task) AS runs") == 1
 

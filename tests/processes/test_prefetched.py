@@ -34,8 +34,8 @@ WHERE datname = current_database() AND application_name LIKE 'dhara%%'"""
 def prefetch(crew, database, tmp_path):
     """Starts a worker whose only thread is busy until `finish()`, and has it claim a task with these columns."""
 
-    def prefetch(lease=2, call=None, **columns):
-        worker = crew.start(*THREADS, DHARA_LEASE_SECONDS=lease)
+    def prefetch(call=None, **columns):
+        worker = crew.start(*THREADS)
         database.add("seem_fast", False)
         until(lambda: database.states() == {"COMPLETED"})
         database.add("hold", "busy", str(tmp_path / "go"))
@@ -53,7 +53,7 @@ def finish(database, tmp_path):
 
     def finish(task):
         (tmp_path / "go").touch()
-        until(lambda: database.task(task)["finished_at"], 30)
+        until(lambda: database.task(task)["finished_at"])
         return database.task(task)["state"], database.effects("prefetched")
 
     return finish
@@ -74,13 +74,14 @@ def test_a_prefetched_task_expires_although_its_worker_was_killed(prefetch, fini
     worker, task = prefetch(expires_at=LATER)
     worker.kill()
     expire(task)
+    crew.rescue(worker)
     crew.start()
     assert finish(task) == ("CANCELED", 0)
 
 
 def test_the_death_of_its_worker_does_not_use_up_the_only_attempt(prefetch, finish, crew):
     worker, task = prefetch(expires_at=LATER, max_attempts=1)
-    worker.kill()
+    crew.rescue(worker)
     crew.start()
     assert finish(task) == ("COMPLETED", 1)
 
@@ -121,7 +122,7 @@ def test_a_retry_may_start_after_the_expiry(db):
 
 
 def test_a_start_that_cannot_be_recorded_costs_no_attempt(prefetch, finish, database, tmp_path, other_session):
-    _, task = prefetch(30, expires_at=LATER, timeout=1)
+    _, task = prefetch(expires_at=LATER, timeout=1)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN; SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
         (tmp_path / "go").touch()
@@ -136,7 +137,7 @@ def test_the_start_is_checked_however_a_function_runs(crew, database, flags):
     try:
         tasks = [database.add(name, "a", 0, expires_at=LATER, priority=n) for name in ("doze", "anap") for n in (0, 1)]
         crew.start(*flags)
-        until(lambda: all(database.task(task)["finished_at"] for task in tasks), 30)
+        until(lambda: all(database.task(task)["finished_at"] for task in tasks))
     finally:
         database.rows("DROP FUNCTION expire CASCADE")
     assert database.states(*tasks) == ["COMPLETED", "CANCELED"] * 2
@@ -148,7 +149,7 @@ def test_an_async_task_does_not_start_if_it_expires_while_the_event_loop_is_bloc
     until(lambda: database.states(first) == ["COMPLETED"])
     task = database.add("anap", "late", 0, expires_at=database.value("SELECT now() + interval '3 s'"))
     until(lambda: database.task(task)["attempted_at"])  # the database has allowed the start
-    until(lambda: database.task(task)["finished_at"], 30)
+    until(lambda: database.task(task)["finished_at"])
     assert (database.states(task), database.effects("late")) == (["CANCELED"], 0)
 
 
@@ -162,7 +163,7 @@ def test_a_task_keeps_its_slot_and_its_place_in_line_although_its_worker_is_kill
     second, other = (UUID(limited.refund.enqueue(account, 2).id) for account in "ab")
     until(lambda: database.states(other) == ["RUNNING"])
     assert database.states(second) == ["HELD"]
-    worker.kill()
+    crew.rescue(worker)
     crew.start()
     assert finish(second)[0] == finish(other)[0] == "COMPLETED"
     assert [mark for mark in marks() if mark != "b 2"] == ["a 1", "a 2"]

@@ -135,7 +135,7 @@ def test_a_false_declaration_is_refused_and_changes_no_session(crew, pooler):
     before = pooler.sessions()
     for name in "dhara_worker", "dhara_migrate":
         command = crew.run(name, DHARA_PRIVATE_SESSIONS="default", **pooler.env)
-        assert (command.ends(30), "its pooler shares sessions" in command.log) == (1, True), command.log
+        assert (command.ends(), "its pooler shares sessions" in command.log) == (1, True), command.log
     assert pooler.sessions() == before
 
 
@@ -145,7 +145,7 @@ def test_a_worker_reuses_its_connections_to_a_session_pooler(crew, database, poo
     for _ in range(60):
         database.add("count", "task")
     crew.run("dhara_worker", flag, DHARA_PRIVATE_SESSIONS="true", **pooler.env)
-    until(lambda: database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.states() == {"COMPLETED"})
     assert 0 < pooler.log.count("login attempt") < 30
 
 

@@ -12,15 +12,15 @@ import pytest
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.management.reload import Reloader
 from example_project.localdb.place import PROJECT
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 
-def ask(crew, *flags, seconds=30, **env):
+def ask(crew, *flags, **env):
     """Run `dhara_health`; returns its exit code and its only line."""
     command = crew.run("dhara_health", *flags, **env)
-    code = command.ends(seconds)
+    code = command.ends()
     [line] = command.log.splitlines()
     return code, line
 
@@ -43,6 +43,7 @@ def test_health_answers_in_one_line(crew):
     assert {"name": "worker", "status": "failed", "reason": "there is no worker for backend default"} in told["checks"]
 
 
+@pytest.mark.deadline
 def test_an_idle_worker_is_healthy_and_a_frozen_one_is_not(crew, database, tmp_path):
     file = tmp_path / "beat"
     worker = crew.start("--name", "w1", "--heartbeat-file", str(file), DHARA_LEASE_SECONDS=3)
@@ -64,6 +65,8 @@ def test_an_idle_worker_is_healthy_and_a_frozen_one_is_not(crew, database, tmp_p
     until(lambda: ask(crew, *who)[0] == 0)
 
 
+@pytest.mark.deadline
+@pytest.mark.lease(2)
 def test_the_heartbeat_continues_under_load_and_without_a_database(crew, database, proxy, tmp_path):
     file = tmp_path / "beat"
     worker = crew.start("--heartbeat-file", str(file), "--concurrency", "2", **proxy.env)
@@ -75,9 +78,10 @@ def test_the_heartbeat_continues_under_load_and_without_a_database(crew, databas
     for_as_long_as(4, lambda: time.time() - file.stat().st_mtime < 3)
 
 
+@pytest.mark.deadline
 def test_a_heartbeat_goes_on_between_rare_polls(crew, tmp_path):
     file = tmp_path / "beat"
-    crew.start("--heartbeat-file", str(file), "--no-reap", DHARA_POLL_SECONDS=60, DHARA_LEASE_SECONDS=600)
+    crew.start("--heartbeat-file", str(file), "--no-reap", DHARA_POLL_SECONDS=NEVER, DHARA_LEASE_SECONDS=NEVER)
     for_as_long_as(8, lambda: time.time() - file.stat().st_mtime < 7)
 
 
@@ -128,7 +132,7 @@ def test_a_deleted_heartbeat_file_is_recreated(crew, tmp_path):
 
 def test_an_unwritable_heartbeat_file_gives_a_one_line_error(crew, tmp_path):
     worker = crew.run("dhara_worker", "--heartbeat-file", str(tmp_path / "nowhere" / "beat"))
-    assert worker.ends(30) == 1
+    assert worker.ends() == 1
     assert "CommandError: --heartbeat-file" in worker.log
     assert "Traceback" not in worker.log
 
@@ -167,7 +171,7 @@ def test_an_unreachable_database_is_reported_in_time(crew, database, proxy):
     assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
     proxy.refuses = False
     proxy.freeze()
-    code, line = ask(crew, "--timeout", "1", seconds=15, **proxy.env)
+    code, line = ask(crew, "--timeout", "1", **proxy.env)
     assert (code, line.startswith("failed: database 'default' is not responding: ")) == (1, True)
 
 
@@ -186,6 +190,6 @@ def test_an_unreachable_database_is_reported_in_time(crew, database, proxy):
 )
 def test_invalid_flags_give_a_one_line_error(crew, flags):  # K10
     command = crew.run("dhara_health", *flags)
-    assert command.ends(30) in (1, 2)
+    assert command.ends() in (1, 2)
     assert len(command.log.splitlines()) == 1
     assert "Traceback" not in command.log

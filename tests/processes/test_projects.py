@@ -68,7 +68,7 @@ def test_a_child_process_finds_a_task_in_a_module_of_views(crew, database, proje
     (tmp_path / "own_views.py").write_text(VIEWS)
     task = database.add("", function=function)
     crew.start("--processes", "1", **project("ROOT_URLCONF = 'own_views'"))
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lease"] == 1
 
 
@@ -96,7 +96,7 @@ def test_a_seed_that_a_module_sets_does_not_reach_the_tasks(crew, database, proj
     (tmp_path / "seeded.py").write_text(SEEDED.format(decorator))
     task = database.add("", function="seeded.draw")
     crew.start(flag, **project("DHARA = {'TASK_MODULES': ['seeded']}"))
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert 0 < database.task(task)["result"] != Random(42).random()
 
 
@@ -104,7 +104,7 @@ def test_a_worker_does_not_disturb_a_task_that_sets_a_seed(crew, database, proje
     (tmp_path / "seeded.py").write_text(SEEDED.format("django_dhara import task"))
     task, expected = database.add("", function="seeded.draw_slowly"), Random(7)
     crew.start("--concurrency=2", **project(""))
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["result"] == [expected.random() for _ in range(4)]
 
 
@@ -116,14 +116,14 @@ def test_the_settings_of_a_child_process_see_the_command_line_of_its_worker(crew
 def test_a_child_that_cannot_load_the_apps_exits_even_under_auto_reload(crew, project):
     settings = "import sys\nINSTALLED_APPS += ['missing_in_children'] * ('-c' in sys.orig_argv)"
     worker = crew.start("--processes", "1", "--reload", **project(settings))
-    worker.says("child processes failed to start: exit code 1", seconds=60)
+    worker.says("child processes failed to start: exit code 1")
 
 
 def test_cacheops_is_told_not_to_cache_tasks(crew, project, tmp_path):
     (tmp_path / "cacheops.py").touch()  # the real one needs Redis
     settings = "INSTALLED_APPS = ['cacheops', *INSTALLED_APPS]\nCACHEOPS = {'*.*': {'ops': 'all'}}"
     shell = crew.run("shell", "-c", "from django.conf import settings; print(settings.CACHEOPS)", **project(settings))
-    shell.says("{'*.*': {'ops': 'all'}, 'dhara.*': None}", seconds=30)
+    shell.says("{'*.*': {'ops': 'all'}, 'dhara.*': None}")
 
 
 def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, project):
@@ -134,7 +134,7 @@ def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, pr
 
 def test_cachalot_does_not_cache_tasks(crew, project):
     caller = crew.run("shell", "-c", CACHED_RESULT, **project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]"))
-    caller.says("state: PENDING", seconds=30)
+    caller.says("state: PENDING")
     crew.start()
-    assert caller.ends(60) == 0
+    assert caller.ends() == 0
     assert "value: 3" in caller.log

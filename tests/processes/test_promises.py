@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.backlog import _FILL
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 
 @pytest.mark.quick
@@ -20,7 +20,7 @@ def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
     begun = tmp_path / "begun"
     begun.touch()
     for n in range(20):
-        database.add("", str(begun), f"run {n}", 60, function="tests.app.faults.wait_offline")
+        database.add("", str(begun), f"run {n}", NEVER, function="tests.app.faults.wait_offline")
     until(lambda: len(begun.read_text().splitlines()) == 20)
     assert database.states() == {"RUNNING"}
     assert database.clients() - before <= 3
@@ -34,9 +34,9 @@ def test_spare_connections_are_closed_while_functions_run(crew, database, tmp_pa
         until(lambda: database.states() == {"COMPLETED"})
     begun = tmp_path / "begun"
     begun.touch()
-    offline = [database.add("", str(begun), n, 60, function="tests.app.faults.wait_offline") for n in range(5)]
+    offline = [database.add("", str(begun), n, NEVER, function="tests.app.faults.wait_offline") for n in range(5)]
     until(lambda: len(begun.read_text().splitlines()) == 5)
     spares = {database.task(task)["result"] for task in tasks}
     assert len(spares) == 5
-    until(lambda: not spares & database.sessions("%"), 5)
+    until(lambda: not spares & database.sessions("%"))
     assert database.states(*offline) == ["RUNNING"] * 5

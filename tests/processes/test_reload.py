@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import NEVER, until
 
 pytestmark = pytest.mark.thorough
 
@@ -28,23 +28,23 @@ def test_a_worker_waits_until_broken_code_is_fixed(crew, database, project):
     (project / "garden/tasks.py").write_text("import missing_so_far")
     task = database.add("add", 1)
     worker = crew.run("dhara_worker", **ENV, DHARA_TEST_LOGGING="none", PYTHONPATH=project)
-    worker.says(WAITS, "SyntaxError", seconds=30)
+    worker.says(WAITS, "SyntaxError")
     assert re.findall(r'File "(.*)"', worker.log) == [str(project / "garden/models.py")]
 
     (project / "garden/models.py").write_text("")
-    worker.says("No module named 'missing_so_far'", seconds=30)
+    worker.says("No module named 'missing_so_far'")
     assert re.findall(r'File "(.*)"', worker.log)[1:] == [str(project / "garden/tasks.py")]
     assert database.states(task) == ["PENDING"]
 
     (project / "missing_so_far.py").touch()
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    until(lambda: database.states(task) == ["COMPLETED"])
 
     def settings_are_broken():
         if "extra.py changed" not in worker.log:  # the watcher may not have seen the file's first version yet
             (project / "extra.py").write_text("1 / 0")
         return "ZeroDivisionError" in worker.log
 
-    until(settings_are_broken, 30)
+    until(settings_are_broken)
     assert re.search(r"extra.py changed, restarting.\n.* is draining: .* to finish\n", worker.log)
     assert "runpy" not in worker.log
     assert worker.stop() == 0
@@ -55,7 +55,7 @@ def test_a_failed_system_check_waits_and_ctrl_c_ends_the_worker(crew, project):
         "from django.db import models\nclass Bed(models.Model):\n    size = models.DecimalField(max_digits=-1)\n"
     )
     worker = crew.run("dhara_worker", "--force-color", **ENV, PYTHONPATH=project)
-    worker.says(WAITS, "garden.Bed.size", seconds=30)
+    worker.says(WAITS, "garden.Bed.size")
     assert "[0m" not in worker.log
     assert "Traceback" not in worker.log
     worker.signal(signal.SIGINT)
@@ -66,13 +66,13 @@ def test_a_failed_system_check_waits_and_ctrl_c_ends_the_worker(crew, project):
 def test_broken_models_end_a_worker_that_does_not_reload(crew, project, flag):
     (project / "garden/models.py").write_text("def (")
     worker = crew.run("dhara_worker", flag, **ENV, PYTHONPATH=project)
-    assert worker.ends(30) == 1
+    assert worker.ends() == 1
     assert "SyntaxError" in worker.log
 
 
 def test_a_signal_during_the_drain_of_a_reload_stops_the_worker(crew, database, project):
     worker = crew.start(**ENV, PYTHONPATH=project)
-    database.add("nap", "once", 60.0)
+    database.add("nap", "once", NEVER)
     until(lambda: database.effects("once") == 1)
     until(lambda: (project / "extra.py").touch() or "is draining" in worker.log)
     until(lambda: worker.signal(signal.SIGTERM) or "stopped." in worker.log or worker.log.count(" serves ") > 1)

@@ -68,7 +68,7 @@ def test_the_gathered_queries_of_one_coroutine_do_not_hold_back_others(crew, dat
     crew.start()
     with database.connection.transaction():
         tasks = [add(database, "gather_queries", 1000, priority=1), add(database, "let_queries_go")]
-    until(lambda: database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.states() == {"COMPLETED"})
     was_released, busy_threads = (database.task(task)["result"] for task in tasks)
     assert was_released
     assert busy_threads <= 2

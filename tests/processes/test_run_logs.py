@@ -6,7 +6,7 @@ from django_dhara import enqueue_many
 from django_dhara.models import RunLog
 from tests.app import logging_tasks as tasks
 from tests.support.logs import logged
-from tests.support.polling import until
+from tests.support.polling import NEVER, TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
@@ -24,7 +24,7 @@ def test_each_failed_run_keeps_its_own_lines(crew, database, flags):
     atomic, delegating = tasks.say_and_roll_back.enqueue(), tasks.delegate.enqueue()
     hanging, flooding = tasks.hang.using(timeout=0.3).enqueue(), tasks.flood.enqueue()
     worker = crew.run("dhara_worker", "--burst", *flags, DHARA_LONG_RUN_SECONDS=600, DHARA_TEST_LOGGING="none")
-    assert worker.ends(30) == 0
+    assert worker.ends() == 0
     assert [*map(logs_of, many)] == [[] if n % 2 else [[f"{n} a", f"{n} b"]] for n in range(30)]
     for name, result in coroutines.items():
         assert logs_of(result) == [[f"{name} {n}{where}" for n in range(3) for where in ("", " on a thread")]]
@@ -37,14 +37,14 @@ def test_each_failed_run_keeps_its_own_lines(crew, database, flags):
 
 def test_a_task_that_waits_for_its_retry_has_the_log_of_its_failure(crew, database):
     result = tasks.say_and_retry_later.enqueue("first", "last")
-    assert crew.run("dhara_worker", "--burst").ends(30) == 0
+    assert crew.run("dhara_worker", "--burst").ends() == 0
     assert (database.states(), logs_of(result)) == ({"PENDING"}, [["first", "last"]])
     assert RunLog.objects.values_list("is_complete", "has_failed").get() == (True, True)
 
 
 def test_a_log_is_live_and_a_locked_log_table_holds_up_no_task(crew, database):
     """With this lease, a statement that waited for the lock would block the worker for eight seconds."""
-    worker = crew.start(DHARA_LONG_RUN_SECONDS=0, DHARA_LEASE_SECONDS=600)
+    worker = crew.start(DHARA_LONG_RUN_SECONDS=0, DHARA_LEASE_SECONDS=NEVER)
     waiting = tasks.wait_until_stopping.enqueue()
     until(lambda: logged(waiting) == {1: ["waiting"]})
     assert (database.states(), RunLog.objects.get().is_complete) == ({"RUNNING"}, False)
@@ -53,7 +53,7 @@ def test_a_log_is_live_and_a_locked_log_table_holds_up_no_task(crew, database):
         database.rows("LOCK TABLE dhara_log")
         first = tasks.say.enqueue("first", fails=False)
         worker.says('could not obtain lock on relation "dhara_log"')
-        tasks.say.enqueue(fails=False).wait(15)
+        tasks.say.enqueue(fails=False).wait(TIMEOUT)
     assert worker.stop() == 0
     assert (logged(first), logged(waiting)) == ({1: ["first"]}, {1: ["waiting", "stopping"]})
     assert not RunLog.objects.filter(is_complete=False).exists()

@@ -43,7 +43,7 @@ def test_each_slot_starts_one_task_while_workers_are_killed(crew):
     for _ in range(8):
         sleep(random.uniform(0.05, 0.3))
         oldest = workers.pop(0)
-        until(lambda oldest=oldest: crew.is_ready(oldest), 30)  # killing a worker that is still starting proves nothing
+        until(lambda oldest=oldest: crew.is_ready(oldest))  # killing a worker that is still starting proves nothing
         oldest.kill()
         workers.append(crew.run("dhara_worker"))
     at_last_kill = Slot.objects.count()

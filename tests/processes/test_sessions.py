@@ -50,7 +50,7 @@ def test_sessions_do_not_pile_up(crew, database, age, tasks):  # J01
         most = max(most, database.clients(OTHERS))
         return database.states(*ids) == ["COMPLETED"] * tasks
 
-    until(ends, 60)
+    until(ends)
     assert most - before <= 20
     if age == 0:
         until(lambda: database.clients(OTHERS) <= before)
@@ -316,7 +316,7 @@ def test_a_default_socket_timeout_does_not_break_new_children(crew, database):
     until(lambda: database.states(timeout) == ["COMPLETED"])
     kill = database.add("die", "gone", max_attempts=1)
     after = database.add("count", "after")
-    until(lambda: database.states(kill, after) == ["DEAD", "COMPLETED"], 30)
+    until(lambda: database.states(kill, after) == ["DEAD", "COMPLETED"])
     assert worker.stop() == 0
 
 

@@ -33,10 +33,10 @@ def load(database):
 
 def all_completed_once(database, worker):
     """Wait until all tasks have completed, and check that the worker logged each one once."""
-    until(lambda: not left(database), 60)
+    until(lambda: not left(database))
     assert database.rows(ENDED) == [("COMPLETED", 0)]
     count = database.value("SELECT count(*) FROM dhara_task")
-    until(lambda: worker.log.count("state=SUCCESSFUL") >= count, 60)
+    until(lambda: worker.log.count("state=SUCCESSFUL") >= count)
     assert worker.log.count("state=SUCCESSFUL") == count
 
 
@@ -48,8 +48,8 @@ def test_the_settle_thread_is_used_only_under_load(crew, database, tmp_path):
     gate = tmp_path / "gate"
     for _ in range(120):
         database.add("", str(gate), function="tests.app.hooked.wait_for")
-    worker = crew.start("--concurrency", "120", DHARA_LEASE_SECONDS=60)
-    until(lambda: worker.log.count("state=RUNNING") >= 120, 60)
+    worker = crew.start("--concurrency", "120")
+    until(lambda: worker.log.count("state=RUNNING") >= 120)
     with database.connection.transaction():  # block settles, so that outcomes pile up
         database.rows("SELECT FROM dhara_task FOR UPDATE")
         gate.touch()
@@ -88,13 +88,14 @@ def test_the_settle_thread_recovers_from_a_lost_response(crew, database, load, p
     assert "Lost lease" not in worker.log
 
 
+@pytest.mark.lease(2)
 def test_the_worker_recovers_when_the_network_freezes_during_settles(crew, database, load, proxy):
     worker = crew.start(**proxy.env)
-    until(lambda: database.sessions("dhara settle%") or not left(database), 60)
+    until(lambda: database.sessions("dhara settle%") or not left(database))
     proxy.freeze()
     worker.says("has lost the database")
     proxy.thaw()
-    until(lambda: not left(database), 60)
+    until(lambda: not left(database))
     assert {state for state, *_ in database.rows(ENDED)} == {"COMPLETED"}
     assert worker.stop() == 0
 

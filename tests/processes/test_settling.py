@@ -11,40 +11,9 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.run.cutoff import CLEANUP_SECONDS
 from django_dhara.worker import Worker
 from tests.app.tasks import _RETURNED, count
-from tests.support.polling import for_as_long_as, until
-from tests.support.processes import DJANGOS_LOGGER
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
-
-#: A trigger that refuses the next settles with this SQLSTATE.
-REFUSE = """
-CREATE TABLE refusals (code text);
-CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
-DECLARE found text;
-BEGIN
-    found := nextval('refused');
-    IF found::int <= {times} THEN RAISE EXCEPTION 'refused by the test' USING ERRCODE = '{code}'; END IF;
-    RETURN new;
-END $$;
-CREATE SEQUENCE refused;
-CREATE TRIGGER refuse BEFORE UPDATE OF state ON dhara_task FOR EACH ROW
-    WHEN (old.state = 'RUNNING') EXECUTE FUNCTION refuse();
-"""
-
-
-@pytest.fixture
-def refuse(database):
-    """Make the next settles fail. The fixture's function returns another that counts the attempts."""
-
-    def refuse(code, times):
-        database.rows(REFUSE.format(code=code, times=times))
-        return lambda: database.value("SELECT last_value FROM refused")
-
-    yield refuse
-    database.rows("DROP TRIGGER IF EXISTS refuse ON dhara_task")
-    database.rows("DROP FUNCTION IF EXISTS refuse()")
-    database.rows("DROP SEQUENCE IF EXISTS refused")
-    database.rows("DROP TABLE IF EXISTS refusals")
 
 
 @pytest.mark.versions
@@ -64,7 +33,7 @@ def test_a_worker_saves_outcomes_after_its_sessions_are_terminated(crew, databas
     until(lambda: database.effects("held") == 1)
     assert len(database.terminate("dhara %")) == 2
     (tmp_path / "go").touch()
-    until(lambda: database.states(task) == ["COMPLETED"], 5)
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lease"] == 1
     worker.says("has lost the database", "has reconnected to the database")
 
@@ -83,17 +52,6 @@ def test_a_restart_of_the_server_in_the_middle_of_a_run_changes_nothing(server_c
     assert worker.stop() == 0
 
 
-@pytest.mark.parametrize("code", ["40P01", "40001", "55P03", "57014"])
-def test_a_settle_is_retried_after_a_transient_error(crew, database, refuse, code):  # B02, B04
-    tries = refuse(code, 3)
-    worker = crew.start("--concurrency", "1")
-    task, after = database.add("count", "first"), database.add("count", "second")
-    until(lambda: database.states(task, after) == ["COMPLETED"] * 2, 10)
-    assert tries() == 5
-    assert [database.effects(name) for name in ("first", "second")] == [1, 1]
-    worker.says("will try again: refused by the test")
-
-
 def test_a_settle_that_waits_for_a_lock_frees_the_slot(crew, database, tmp_path):  # B02
     crew.start("--concurrency", "1")
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -103,12 +61,13 @@ def test_a_settle_that_waits_for_a_lock_frees_the_slot(crew, database, tmp_path)
         (tmp_path / "go").touch()
         other = type(database)(**database.parameters)
         after = other.add("count", "after")
-        until(lambda: other.states(after) == ["COMPLETED"], 5)
+        until(lambda: other.states(after) == ["COMPLETED"])
         assert other.states(task) == ["RUNNING"]
         other.close()
-    until(lambda: database.states(task) == ["COMPLETED"], 5)
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
+@pytest.mark.lease(2)
 def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, database):  # I12
     worker = crew.start()
     with database.connection.transaction():
@@ -118,7 +77,7 @@ def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, data
         for_as_long_as(2.0, lambda: len(other.sessions("dhara worker%")) == 1)
         other.close()
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 5)
+    until(lambda: database.states(after) == ["COMPLETED"])
     assert "has lost the database" not in worker.log
 
 
@@ -144,48 +103,35 @@ def test_a_function_that_closes_its_socket_harms_only_itself(crew, database):  #
     task = database.add("leave_closed_socket", "left")
     until(lambda: database.states(task) == ["COMPLETED"])
     after = [database.add("count", f"after {n}") for n in range(3)]
-    until(lambda: database.states(*after) == ["COMPLETED"] * 3, 30)
+    until(lambda: database.states(*after) == ["COMPLETED"] * 3)
     assert worker.lives
 
 
-def pickup(database, name):
-    """The seconds from an enqueue with a notification until the task has completed."""
-    begun = time.monotonic()
+def completes(database, name):
+    """Enqueue a task with a notification, and wait until it has completed."""
     task = database.add("count", name)
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
-    return time.monotonic() - begun
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
 def test_a_listener_whose_session_is_ended_listens_again(crew, database):  # B07
-    worker = crew.start("--poll-interval", "20")
+    worker = crew.start("--poll-interval", str(NEVER))
     first = until(lambda: database.sessions("dhara listen%"))
-    assert pickup(database, "before") < 2
+    completes(database, "before")
     database.terminate("dhara listen%")
-    again = until(lambda: database.sessions("dhara listen%"), 5)
+    again = until(lambda: database.sessions("dhara listen%"))
     assert not first & again
     worker.says("The LISTEN connection was lost and will be reopened")
-    assert pickup(database, "after") < 2
+    completes(database, "after")
 
 
-def test_no_task_waits_for_the_poll_while_the_listener_comes_and_goes(crew, database):  # B08
-    crew.start("--poll-interval", "60")
+@pytest.mark.parametrize("times", [5, pytest.param(100, marks=pytest.mark.slow)])
+def test_no_task_waits_for_the_poll_while_the_listener_comes_and_goes(crew, database, times):  # B08
+    crew.start(DHARA_POLL_SECONDS=NEVER)
     until(lambda: database.sessions("dhara listen%"))
-    slowest = 0.0
-    for number in range(5):
+    for number in range(times):
         database.terminate("dhara listen%")
-        slowest = max(slowest, pickup(database, f"task {number}"))
-    assert slowest < 5
-    assert database.effects() == 5
-
-
-@pytest.mark.slow
-def test_terminating_the_listener_a_hundred_times_delays_no_task(crew, database):  # B08
-    crew.start("--poll-interval", "60")
-    slowest = max(
-        pickup(database, f"task {number}") for number in range(100) if not database.terminate("dhara listen%") or True
-    )
-    assert slowest < 10
-    assert database.effects() == 100
+        completes(database, f"task {number}")
+    assert database.effects() == times
 
 
 @pytest.mark.parametrize("times", [8, pytest.param(50, marks=pytest.mark.slow)])
@@ -205,23 +151,26 @@ def test_a_worker_survives_the_end_of_all_sessions_again_and_again(crew, databas
         database.rows("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
                       " AND datname = current_database()")  # fmt: skip
     last = database.add("count", "last")
-    until(lambda: database.states(last) == ["COMPLETED"], 10)
-    until(lambda: not {"PENDING", "RUNNING"} & database.states(), 60)
+    until(lambda: database.states(last) == ["COMPLETED"])
+    until(lambda: not {"PENDING", "RUNNING"} & database.states())
     assert worker.stop() == 0
     assert ended > 1  # the worker reconnected between terminations
     assert "has lost the database" in worker.log
 
 
+@pytest.mark.deadline
+@pytest.mark.lease(2)
 def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(crew, database, proxy, tmp_path):  # B10
     worker = crew.start("--drain-timeout", "1", **proxy.env)
-    task = database.add("doze", "cut off", 60.0)
+    task = database.add("doze", "cut off", NEVER)
     until(lambda: database.effects("cut off") == 1)
     proxy.freeze()
-    assert worker.stop(1 + CLEANUP_SECONDS + 5 + 5) == 1
+    assert worker.stop(within=1 + CLEANUP_SECONDS + 5 + 5) == 1
     assert "could not write 1 outcome(s)" in worker.log
     assert database.states(task) == ["RUNNING"]
 
 
+@pytest.mark.lease(2)
 @pytest.mark.parametrize("moment", ["idle", "busy"])
 def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, moment):  # B10
     worker = crew.start(**proxy.env)
@@ -233,20 +182,20 @@ def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, mome
     proxy.thaw()
     worker.says("has reconnected to the database")
     task = database.add("count", "after")
-    until(lambda: database.states(task) == ["COMPLETED"], 15)
+    until(lambda: database.states(task) == ["COMPLETED"])
     if long:
-        until(lambda: database.states(long) == ["COMPLETED"], 20)
+        until(lambda: database.states(long) == ["COMPLETED"])
 
 
 def test_a_worker_that_starts_before_the_database_waits_for_it(server_crew, server):  # B12
     server.stop()
-    worker = server_crew.run("dhara_worker", "--poll-interval", "30")
+    worker = server_crew.run("dhara_worker", "--poll-interval", str(NEVER))
     worker.says("is waiting for the database")
     for_as_long_as(1.0, lambda: worker.lives)
     server.start()
     database = server.connect()
-    until(lambda: database.sessions("dhara listen%"), 10)
-    assert pickup(database, "first") < 2
+    until(lambda: database.sessions("dhara listen%"))
+    completes(database, "first")
     assert worker.stop() == 0
 
 
@@ -270,22 +219,6 @@ def test_an_outage_costs_no_processor_time(server_crew, server):
     before = worker.cpu_seconds
     for_as_long_as(2.0, lambda: server.cluster.pid() is None)
     assert worker.cpu_seconds - before < 0.5
-
-
-def test_an_outcome_is_saved_once_if_the_response_is_lost(crew, database, proxy, tmp_path):  # B15
-    worker = crew.start(**proxy.env)
-    task = database.add("hold", "held", str(tmp_path / "go"))
-    until(lambda: database.effects("held") == 1)
-    proxy.swallows = b"dhara:settle"
-    (tmp_path / "go").touch()
-    until(lambda: database.states(task) == ["COMPLETED"])
-    worker.says("has reconnected to the database")
-    assert proxy.swallowed, "the answer came through"
-    after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 5)
-    worker.says(f"{DJANGOS_LOGGER}: Task id={task}")
-    assert worker.stop() == 0
-    assert "Lost lease" not in worker.log
 
 
 def test_a_failure_is_counted_once_if_the_response_is_lost(crew, database, proxy):  # B15
@@ -312,24 +245,6 @@ def test_a_claim_by_id_whose_response_is_lost_uses_no_attempt(crew, database, pr
     assert database.rows("SELECT count(*), sum(lost + failures) FROM dhara_task") == [(database.effects("once"), 0)]
 
 
-def test_a_claim_whose_response_is_lost_uses_no_attempts(crew, database, proxy):  # B15
-    worker = crew.start(**proxy.env)
-    proxy.swallows = b"dhara:claim"
-    until(lambda: proxy.swallowed)
-    worker.says("has reconnected to the database")
-    tasks = [database.add("count", f"task {n}") for n in range(3)]
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 3)
-    database.rows("UPDATE dhara_queue SET paused_at = now()")
-    for name in ("a", "b", "c"):
-        with database.connection.transaction():
-            proxy.swallows = b"dhara:claim"
-            tasks.append(database.add("count", name))
-        until(lambda: not proxy.swallows)
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6)
-    assert database.value("SELECT sum(lost + failures + interrupted) FROM dhara_task") == 0
-    assert database.value("SELECT count(*) FROM app_effect") == 6
-
-
 @pytest.mark.parametrize(
     "what",
     ["snooze for ever", "retry for ever", "snooze text", "snooze backwards"],
@@ -338,8 +253,8 @@ def test_an_out_of_range_or_invalid_delay_does_not_block_other_tasks(crew, datab
     worker = crew.start("--concurrency", "1")
     odd = database.add("end_by", what, priority=5, max_attempts=3)
     others = [database.add("count", f"other {n}") for n in range(3)]
-    until(lambda: database.states(*others) == ["COMPLETED"] * 3, 10)
-    until(lambda: database.states(odd) == ["PENDING"], 10)
+    until(lambda: database.states(*others) == ["COMPLETED"] * 3)
+    until(lambda: database.states(odd) == ["PENDING"])
     assert "Lost lease" not in worker.log
     assert "Could not store" not in worker.log
     assert database.value("SELECT max(lost) FROM dhara_task") == 0
@@ -359,7 +274,7 @@ def test_an_outcome_that_the_database_always_rejects_does_not_block_others(crew,
         odd = database.add("count", "odd", priority=7)
         until(lambda: database.effects("odd") == 1)
         others = [database.add("count", f"other {n}") for n in range(20)]
-        until(lambda: database.states(*others) == ["COMPLETED"] * 20, 15)
+        until(lambda: database.states(*others) == ["COMPLETED"] * 20)
         assert database.states(odd) == ["RUNNING"]
         assert "Lost lease" not in worker.log
         assert database.effects() == 21
@@ -369,10 +284,10 @@ def test_an_outcome_that_the_database_always_rejects_does_not_block_others(crew,
 
 def test_outcomes_that_do_not_fit_into_one_statement_are_written_in_several(crew, database):
     """PostgreSQL takes no value above 1 GB."""
-    crew.start(DHARA_MAX_RESULT_BYTES=50_000_000, DHARA_LEASE_SECONDS=60)
+    crew.start(DHARA_MAX_RESULT_BYTES=50_000_000)
     with database.connection.transaction():
         tasks = [database.add("queries", 1, 2_100_000) for _ in range(6)]
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6, 60)
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 6)
     assert database.value("SELECT min(length(result #>> '{}')) FROM dhara_task") == 2_100_000
     assert database.value("SELECT count(DISTINCT xmin::text) FROM dhara_task") == 6
 
@@ -390,7 +305,7 @@ def test_a_large_result_that_is_never_written_in_time_is_dropped_and_holds_up_no
         large = database.add("queries", 1, 4_100_000)
         worker.says("statement timeout")
         small = database.add("add", 1, 2)
-        until(lambda: database.states(large, small) == ["COMPLETED"] * 2, 60)
+        until(lambda: database.states(large, small) == ["COMPLETED"] * 2)
         assert "the database refused it" in database.task(large)["reason"]
         written = "SELECT result, lease FROM dhara_task ORDER BY xmin::text::bigint"
         assert database.rows(written) == [(3, 1), (None, 1)]
@@ -401,7 +316,7 @@ def test_a_large_result_that_is_never_written_in_time_is_dropped_and_holds_up_no
 def test_tasks_with_unstorable_results_still_complete(crew, database):  # E03
     worker = crew.start()
     tasks = {what: database.add("give", what) for what in _RETURNED}
-    until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks), 30)
+    until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks))
     assert [database.effects(what) for what in tasks] == [1] * len(tasks)
     assert database.value("SELECT max(pg_column_size(result)) FROM dhara_task") < 1_100_000
     assert worker.stop() == 0

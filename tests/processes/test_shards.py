@@ -17,10 +17,7 @@ from tests.support.servers import an_own_server
 SHARDS = ("home", "eu", "us")
 
 
-pytestmark = [
-    pytest.mark.thorough,
-    pytest.mark.timeout(400),
-]  # each test has several long waits, which must be the first to run out
+pytestmark = pytest.mark.thorough
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +57,7 @@ def run_workers(crew, *flags, **env):
 
 def start(crew, servers, *flags, shards=SHARDS, **env):
     command = run_workers(crew, *flags, **env)
-    until(lambda: all(worker_pid(servers[shard]) for shard in shards) or "has exited" in command.log, 60)
+    until(lambda: all(worker_pid(servers[shard]) for shard in shards) or "has exited" in command.log)
     assert "has exited" not in command.log
     return command
 
@@ -77,7 +74,7 @@ def shell(crew, code):
 
 def call(crew, code):
     process = shell(crew, code)
-    assert process.ends(90) == 0, process.log
+    assert process.ends() == 0, process.log
 
 
 def unfinished(server):
@@ -105,8 +102,8 @@ def test_every_kind_of_task_stays_in_its_shard(crew, servers, flags):
     call(crew, "enqueue_every_kind()")
     command = start(crew, servers, *flags)
     for server in servers.values():
-        until(lambda server=server: not unfinished(server) and server.database.effects("tick"), 90)
-    assert command.stop(60) == 0
+        until(lambda server=server: not unfinished(server) and server.database.effects("tick"))
+    assert command.stop() == 0
     for shard, server in servers.items():
         effects = dict(server.database.rows("SELECT task, count(*) FROM app_effect WHERE task <> 'tick' GROUP BY 1"))
         once = ("work_atomically", "work_async", "work_limited", "work_once", "clean_up", "welcome")
@@ -115,13 +112,14 @@ def test_every_kind_of_task_stays_in_its_shard(crew, servers, flags):
     assert "Starting a worker for each of home, eu, us." in command.log
 
 
+@pytest.mark.lease(4)
 def test_a_crashed_shard_and_a_killed_worker_lose_nothing_and_stop_no_other_shard(crew, servers):
     command, orders = start(crew, servers, "--no-schedule"), shell(crew, "keep_ordering()")
 
     def goes_on(*shards):
         for database in (servers[shard].database for shard in shards):
             target = database.effects() + 10
-            until(lambda database=database, target=target: database.effects() >= target, 60)
+            until(lambda database=database, target=target: database.effects() >= target)
 
     goes_on(*SHARDS)
     pids = {shard: worker_pid(server) for shard, server in servers.items()}
@@ -135,9 +133,9 @@ def test_a_crashed_shard_and_a_killed_worker_lose_nothing_and_stop_no_other_shar
     servers["eu"].connect()
     goes_on(*SHARDS)
     orders.kill()
-    until(lambda: not any(map(unfinished, servers.values())), 60)
+    until(lambda: not any(map(unfinished, servers.values())))
     assert [worker_pid(server) == pids[shard] for shard, server in servers.items()] == [True, True, False]
-    assert command.stop(60) == 0
+    assert command.stop() == 0
     for server in servers.values():
         notes = server.database.rows("SELECT 'confirm ' || text FROM app_note ORDER BY 1")
         assert server.database.rows("SELECT task::text FROM app_effect ORDER BY 1") == notes
@@ -149,11 +147,11 @@ def test_a_copy_is_not_ready_until_all_its_shards_are_adopted(crew, servers, tmp
         server.database.rows("INSERT INTO dhara_environment VALUES ('production')")
         server.database.add("count", "mail")
     command = run_workers(crew, "--no-schedule", f"--heartbeat-file={beat}", **env)
-    until(lambda: beat.exists() and beat.read_text().count("'production'") == len(servers), 60)
-    assert crew.run("dhara_adopt", "--tasks=cancel", "--schedules=pause", **env).ends(60) == 0
-    until(lambda: "unhealthy" not in beat.read_text(), 60)
+    until(lambda: beat.exists() and beat.read_text().count("'production'") == len(servers))
+    assert crew.run("dhara_adopt", "--tasks=cancel", "--schedules=pause", **env).ends() == 0
+    until(lambda: "unhealthy" not in beat.read_text())
     assert [server.database.states() for server in servers.values()] == [{"CANCELED"}] * len(servers)
-    assert command.stop(60) == 0
+    assert command.stop() == 0
 
 
 def test_a_frozen_shard_delays_no_worker_lookup_or_start(crew, servers):
@@ -161,7 +159,7 @@ def test_a_frozen_shard_delays_no_worker_lookup_or_start(crew, servers):
         command = start(crew, servers, shards=["eu", "us"])
         call(crew, "run_in('eu', 'us')")
     call(crew, "run_in('home')")
-    assert command.stop(60) == 0
+    assert command.stop() == 0
 
 
 def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, servers):
@@ -175,7 +173,7 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     command.signal(signal.SIGHUP)
     command.signal(signal.SIGTERM)  # the first that counts
     for_as_long_as(0.3, lambda: "is releasing" not in command.log)
-    assert command.interrupt(60) == 0
+    assert command.interrupt() == 0
     sleeper = "SELECT state, interrupted, failures FROM dhara_task WHERE function ~ 'sleep_long'"
     assert servers["eu"].database.rows(sleeper) == [("PENDING", 1, 0)]
     assert worker_pid(servers["home"]) is None
@@ -191,22 +189,22 @@ def test_workers_are_replaced_when_they_stop_and_drain_when_the_command_is_kille
     call(crew, "run_in('eu', 'eu')")
     assert "Starting a new worker for 'eu'" in command.log
     command.signal(signal.SIGKILL)
-    until(lambda: not worker_pid(servers["home"]) and not worker_pid(servers["us"]), 60)
+    until(lambda: not worker_pid(servers["home"]) and not worker_pid(servers["us"]))
 
 
 def test_a_burst_ends_when_all_shards_are_empty_and_fails_if_one_worker_does(crew, servers):
     call(crew, "[work.enqueue(f'{shard}:a') for shard in DATABASES]")
-    assert run_workers(crew, "--burst").ends(90) == 0
+    assert run_workers(crew, "--burst").ends() == 0
     assert [server.database.effects("work") for server in servers.values()] == [1, 1, 1]
     call(crew, "sleep_long.enqueue('us:a')")
     command = run_workers(crew, "--burst", "--backend", "eu,us")
-    until(lambda: servers["us"].database.effects("sleep_long"), 60)
+    until(lambda: servers["us"].database.effects("sleep_long"))
     os.kill(worker_pid(servers["us"]), signal.SIGKILL)
-    assert command.ends(60) == 1
+    assert command.ends() == 1
 
 
 def test_a_mistake_is_reported_once_before_any_worker_starts(crew):
     command = run_workers(crew, "--backend", "eu,asia")
-    assert command.ends(60) == 1
+    assert command.ends() == 1
     assert command.log.count("\n") == 1
     assert "--backend asia: TASKS has no such alias" in command.log

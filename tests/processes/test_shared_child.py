@@ -25,7 +25,7 @@ def add(database):
 
 @pytest.fixture
 def start(crew):
-    return lambda *flags, **env: crew.start(*flags, **NEW | {"DHARA_LEASE_SECONDS": 30} | env)
+    return lambda *flags, **env: crew.start(*flags, **NEW | env)
 
 
 def mark(database, name):
@@ -36,17 +36,19 @@ def processes_of(database, name):
     return [int(pid) for (pid,) in database.rows("SELECT worker FROM app_effect WHERE task = %s ORDER BY id", name)]
 
 
-def test_one_crashing_task_among_sixty_is_dead_and_the_others_complete(start, database, add):
+def test_one_crashing_task_among_sixty_is_dead_and_the_others_complete(start, crew, database, add):
     """It kills a worker, then the shared child, and from then on only its own child."""
     neighbors = [add("waits", "neighbor", lost=0, max_attempts=2) for _ in range(60)]
     poison = add("crashes", 60, lost=0, max_attempts=2)
-    assert start(DHARA_LEASE_SECONDS=3).ends(30) == -signal.SIGSEGV
+    crashed = crew.run("dhara_worker", **NEW)
+    assert crashed.ends() == -signal.SIGSEGV
+    crew.rescue(crashed)
     database.rows('UPDATE dhara_task SET payload = \'{"args": [120], "kwargs": {}}\' WHERE id = %s', poison)
-    worker = start(DHARA_LEASE_SECONDS=6, DHARA_BACKOFF_BASE_SECONDS=0.1)
-    until(lambda: database.history(poison)[:2] == ["LOST", "LOST"], 60)
+    worker = start(DHARA_BACKOFF_BASE_SECONDS=0.1)
+    until(lambda: database.history(poison)[:2] == ["LOST", "LOST"])
     assert len(set(processes_of(database, "neighbor")[60:120])) == 1
     mark(database, "go")
-    until(lambda: database.states(poison, *neighbors) == ["DEAD", *["COMPLETED"] * 60], 60)
+    until(lambda: database.states(poison, *neighbors) == ["DEAD", *["COMPLETED"] * 60])
     assert database.history(poison) == ["LOST", "LOST", "FAILED", "FAILED"]
     assert {(row["lost"], row["failures"]) for row in map(database.task, neighbors)} == {(2, 0)}
     assert worker.pid not in processes_of(database, "neighbor")
@@ -58,10 +60,10 @@ def test_one_crashing_task_among_sixty_is_dead_and_the_others_complete(start, da
 def test_after_the_death_of_a_shared_child_its_tasks_run_side_by_side_in_a_child_each(start, database, add):
     tasks = [add("waits", "neighbor") for _ in range(2)]
     start()
-    until(lambda: database.effects("neighbor") == 2, 30)
+    until(lambda: database.effects("neighbor") == 2)
     [shared] = set(processes_of(database, "neighbor"))
     os.kill(shared, signal.SIGKILL)
-    until(lambda: database.effects("neighbor") == 4, 30)
+    until(lambda: database.effects("neighbor") == 4)
     assert len(set(processes_of(database, "neighbor"))) == 3
     attempts = "SELECT number, ended, error_class FROM dhara_attempt WHERE task_id = ANY (%s)"
     assert database.rows(attempts, tasks) == [(2, "LOST", "django_dhara.errors.ChildDied")] * 2
@@ -117,7 +119,7 @@ def test_a_task_that_blocks_the_child_does_not_time_out_its_neighbor(start, data
     worker = start()
     where(database, "blocks")
     mark(database, "go")
-    until(lambda: database.states(neighbor) == ["COMPLETED"], 30)
+    until(lambda: database.states(neighbor) == ["COMPLETED"])
     assert database.history(neighbor) == database.history(blocker) == ["LOST"]
     worker.says("a function has blocked its event loop")
 
@@ -137,7 +139,7 @@ def test_without_a_child_only_a_few_coroutines_run_in_the_worker(start, database
     for _ in range(6):
         add("waits", "exposed")
     worker = start(DHARA_MAX_SUSPECTS=2, PYTHONPATH=f"{tmp_path}:{PROJECT}")
-    until(lambda: database.effects("exposed") >= 2, 30)
+    until(lambda: database.effects("exposed") >= 2)
     for_as_long_as(1, lambda: processes_of(database, "exposed") == [worker.pid] * 2)
     mark(database, "go")
     until(lambda: database.states() == {"COMPLETED"})

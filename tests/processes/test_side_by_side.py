@@ -25,7 +25,7 @@ def running(database):
 def pass_by(database):
     """Run an ordinary task, which proves that the worker has made a claim since the suspects were added."""
     task = database.add("count", "ordinary")
-    until(lambda: database.states(task) == ["COMPLETED"], 30)
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
 @pytest.mark.parametrize(
@@ -41,15 +41,15 @@ def pass_by(database):
 def test_suspects_run_side_by_side_up_to_a_bound(crew, database, tmp_path, function, flags):
     go = tmp_path / "go"
     tasks = [add(database, function, str(go), lost=1) for _ in range(4)]
-    worker = crew.start(*flags, DHARA_MAX_SUSPECTS=3, DHARA_LEASE_SECONDS=30)
+    worker = crew.start(*flags, DHARA_MAX_SUSPECTS=3)
     # If a child takes too long to start, the worker runs the suspect itself.
     in_children = "SELECT count(*) FROM app_effect WHERE task = 'waits' AND worker <> %s"
-    until(lambda: database.value(in_children, str(worker.pid)) >= 3, 40)
+    until(lambda: database.value(in_children, str(worker.pid)) >= 3)
     pass_by(database)
     pids = {int(pid) for (pid,) in database.rows("SELECT worker FROM app_effect WHERE task = 'waits'")}
     assert (running(database), len(pids - {worker.pid})) == (3, 3)
     go.touch()
-    until(lambda: set(database.states(*tasks)) == {"COMPLETED"}, 30)
+    until(lambda: set(database.states(*tasks)) == {"COMPLETED"})
 
 
 @pytest.mark.parametrize(
@@ -60,20 +60,20 @@ def test_suspects_run_one_at_a_time_after_a_second_loss_or_when_close_to_max_los
 ):
     go = tmp_path / "go"
     tasks = [add(database, function, str(go), lost=lost) for _ in range(3)]
-    crew.start(DHARA_LEASE_SECONDS=30)
-    until(lambda: database.effects("waits"), 40)
+    crew.start()
+    until(lambda: database.effects("waits"))
     first_loss = add(database, suspected.wait, str(go), lost=1)
-    until(lambda: database.states(first_loss) == ["RUNNING"], 30)
+    until(lambda: database.states(first_loss) == ["RUNNING"])
     assert database.states(*tasks).count("RUNNING") == 1
     go.touch()
-    until(lambda: database.states() == {"COMPLETED"}, 30)
+    until(lambda: database.states() == {"COMPLETED"})
 
 
 @pytest.mark.parametrize(("how", "is_cleared"), [("snooze", True), ("fail", True), ("exit", False)])
 def test_a_task_is_no_longer_a_suspect_after_a_run_ends_normally(crew, database, how, is_cleared):
     task = add(database, suspected.end_first_run.using(metadata={"own": 1}), how, lost=2)
-    worker = crew.start(DHARA_LEASE_SECONDS=30)
-    until(lambda: database.states(task) == ["COMPLETED"], 40)
+    worker = crew.start()
+    until(lambda: database.states(task) == ["COMPLETED"])
     assert where(database, "first") != worker.pid
     assert (where(database, "second") == worker.pid) is is_cleared
     assert (database.task(task)["lost"], database.task(task)["result"]) == (2, {"own": 1})

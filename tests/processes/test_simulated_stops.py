@@ -29,13 +29,13 @@ def test_a_worker_ends_its_runs_as_the_simulations_do(crew, database):
         statement = "SELECT count(*) FROM dhara_task WHERE state = 'RUNNING' AND id = ANY (%s)"
         return database.value(statement, [id_ for event in events for id_ in ids[event]])
 
-    worker = crew.start("--concurrency", "16", "--drain-timeout", "60")
+    worker = crew.start("--concurrency", "16")
     until(lambda: not database.value("SELECT count(*) FROM dhara_task WHERE checkpoint IS NULL"))
     transitions.cancel_all(lambda *query: database.connection.execute(*query).fetchall(), ids["cancel"], wait=True)
     until(lambda: not running("cancel"))
     worker.signal(signal.SIGTERM)
     until(lambda: not running("shutdown"))
-    assert worker.interrupt(20) == 0  # the second signal ends the drain
+    assert worker.interrupt() == 0  # the second signal ends the drain
 
     for event, cases in ENDINGS.items():
         assert [ending(*database.rows(_ENDING, id_)[0]) for id_ in ids[event]] == [case[2] for case in cases]

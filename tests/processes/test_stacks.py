@@ -8,7 +8,7 @@ import pytest
 from django_dhara.models import Command
 from tests.support.admin import a_client, shown
 from tests.support.commands import answer, ask
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -35,9 +35,9 @@ HUNG = [
 @pytest.mark.parametrize(("flags", "function", "where", "line"), HUNG)
 def test_the_stack_of_a_single_run_is_returned_promptly(crew, database, flags, function, where, line):
     crew.start(*flags)
-    task = begun(database, "here", function, 4.0)
-    other = begun(database, "other", function, 4.0) if not flags and function == "nap" else None
-    told = ask(database, task, seconds=5)
+    task = begun(database, "here", function, NEVER)
+    other = begun(database, "other", function, NEVER) if not flags and function == "nap" else None
+    told = ask(database, task)
     assert told["where"].startswith(where)
     assert line in told["stack"]
     assert "tests/app/tasks.py" in told["stack"]
@@ -64,7 +64,7 @@ def test_the_traceback_of_an_overdue_run_ends_where_it_hung(crew, database, flag
 
 def test_a_timeout_is_recorded_even_if_the_child_sends_no_stack(crew, database):
     crew.start(*PROCESSES)
-    task = database.add("hold_interpreter", "held", 30.0, timeout=1.0, max_attempts=1)
+    task = database.add("hold_interpreter", "held", NEVER, timeout=1.0, max_attempts=1)
     until(lambda: database.history(task) == ["TIMED_OUT"])
     told = database.value("SELECT traceback FROM dhara_attempt WHERE task_id = %s", task)
     assert told == "django_dhara.errors.TaskTimeout: the task did not finish within 1 s\n"
@@ -94,16 +94,16 @@ def test_an_unresponsive_child_is_reported_and_blocks_no_other_task(crew, databa
     assert ask(database, held) == {"problem": "silent"}
     assert database.states(held) == ["RUNNING"]  # the child held the GIL, so it could not answer
     after = database.add("count", "after")
-    until(lambda: database.states(after) == ["COMPLETED"], 5)
-    until(lambda: database.states(held) == ["COMPLETED"], 20)
+    until(lambda: database.states(after) == ["COMPLETED"])
+    until(lambda: database.states(held) == ["COMPLETED"])
     # The late answer is discarded, and the same child answers the next request correctly.
-    again = begun(database, "again", "nap", 2.0)
+    again = begun(database, "again", "nap", NEVER)
     assert "time.sleep(seconds)" in ask(database, again)["stack"]
 
 
 def test_many_stack_requests_at_once_are_all_answered(crew, database):
     crew.start()
-    task = begun(database, "here", "nap", 4.0)
+    task = begun(database, "here", "nap", NEVER)
     row = database.task(task)
     argument = json.dumps({"task": str(task), "lease": row["lease"]})
     database.rows(
@@ -122,7 +122,7 @@ def test_an_operator_sees_what_a_task_does(crew, database):
     task = begun(database, "here", "nap", 600.0)
     response = client.post(f"/admin/dhara/task/{task}/stack/")
     command = Command.objects.get().pk
-    until(lambda: "time.sleep(seconds)" in shown(client.get(f"/admin/dhara/task/{task}/stack/{command}/")), 5)
+    until(lambda: "time.sleep(seconds)" in shown(client.get(f"/admin/dhara/task/{task}/stack/{command}/")))
     page = client.get(response["Location"]).content.decode()
     assert re.search(r'<pre class="dhara-own">[^<]*tests/app/tasks.py[^<]*time.sleep\(seconds\)', page)
     assert re.search("frames? in django_dhara", page)

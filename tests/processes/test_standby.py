@@ -9,18 +9,29 @@ import pytest
 from django.utils.timezone import now
 
 from django_dhara.worker.claim.standby import MIN_WORKERS
+from example_project.localdb.place import PROJECT
 from tests.app.limited import mail
-from tests.support.polling import until
+from tests.support.polling import NEVER, TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
 #: With this poll interval, a task that had to wait for a regular poll would make its test fail.
-RARE_POLLS = {"DHARA_POLL_SECONDS": 600, "DHARA_LEASE_SECONDS": 60, "DHARA_SWEEP_SECONDS": 600}
+RARE_POLLS = {"DHARA_POLL_SECONDS": NEVER, "DHARA_LEASE_SECONDS": 60, "DHARA_SWEEP_SECONDS": NEVER}
 _LISTENING = """
 SELECT worker.pid FROM dhara_worker AS worker JOIN pg_stat_activity AS session
     ON session.application_name = left('dhara listen ' || worker.id, 21)
 WHERE session.query LIKE 'LISTEN%'
 """
+
+
+@pytest.fixture
+def long_standby(tmp_path):
+    """Variables for workers whose standby does not end by itself. That would let them claim, too."""
+    (tmp_path / "long_standby.py").write_text(
+        "from django_dhara.worker.claim import standby\nstandby.STANDBY_SECONDS *= 100"
+    )
+    (tmp_path / "own_settings.py").write_text("from tests.settings import *\nDHARA['TASK_MODULES'] = ['long_standby']")
+    return {"DJANGO_SETTINGS_MODULE": "own_settings", "PYTHONPATH": f"{tmp_path}:{PROJECT}"}
 
 
 def listening(database):
@@ -30,7 +41,7 @@ def listening(database):
 
 def start_group(crew, *flags, size=MIN_WORKERS, **env):
     workers = [crew.run("dhara_worker", *flags, **RARE_POLLS, **env) for _ in range(size)]
-    until(lambda: listening(crew.database) >= {worker.pid for worker in workers}, 60)
+    until(lambda: listening(crew.database) >= {worker.pid for worker in workers})
     return workers
 
 
@@ -66,8 +77,8 @@ def add_burst(database, count, *args):
     database.rows("SELECT pg_notify('dhara_default', 'default')")
 
 
-def test_other_workers_step_in_if_the_listener_is_frozen_full_draining_or_dead(crew, database):
-    workers = start_group(crew, "--concurrency", "1", size=MIN_WORKERS + 1)
+def test_other_workers_step_in_if_the_listener_is_frozen_full_draining_or_dead(crew, database, long_standby):
+    workers = start_group(crew, "--concurrency", "1", size=MIN_WORKERS + 1, **long_standby)
     with elect_listener(database, workers).frozen():
         completes(database)
 
@@ -85,9 +96,9 @@ def test_other_workers_step_in_if_the_listener_is_frozen_full_draining_or_dead(c
     completes(database)
 
 
-def test_workers_on_standby_get_bursts_delayed_tasks_limited_tasks_and_commands(crew, database):
+def test_workers_on_standby_get_bursts_delayed_tasks_limited_tasks_and_commands(crew, database, long_standby):
     mail.using(run_after=now() + timedelta(days=1)).enqueue("later")  # tells the workers that there are limits
-    workers = start_group(crew, "--concurrency", "2")
+    workers = start_group(crew, "--concurrency", "2", **long_standby)
     send_to_standby(database)
     completes(database, run_at=database.value("SELECT now() + interval '0.3 s'"))
 
@@ -114,15 +125,15 @@ def test_a_function_that_the_listener_lacks_runs_on_a_worker_on_standby(crew, da
         task = database.add("new", "task", function="of_tomorrow.new")
         until(lambda: database.task(task)["lease"] and database.states(task) == ["PENDING"])
         database.rows("UPDATE dhara_task SET run_at = now() WHERE id = %s", task)
-    until(lambda: database.states(task) == ["COMPLETED"], 60)
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
 def test_prefetched_tasks_that_are_handed_back_wake_other_workers(crew, database):
     start_group(crew, "--concurrency", "1", size=1)
     database.add("seem_fast")
-    until(lambda: database.states() == {"COMPLETED"}, 60)
+    until(lambda: database.states() == {"COMPLETED"})
     with psycopg.connect(**database.parameters, autocommit=True) as other:
         other.execute("LISTEN dhara_default")
         add_burst(database, 2, "slow", 600)
-        assert [each.payload for each in other.notifies(timeout=15, stop_after=2)] == ["default", "default"]
+        assert [each.payload for each in other.notifies(timeout=TIMEOUT, stop_after=2)] == ["default", "default"]
     assert database.rows("SELECT lease FROM dhara_task WHERE state = 'PENDING'") == [(1,)]

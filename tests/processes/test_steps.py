@@ -8,14 +8,13 @@ from django_dhara import cancel, enqueue_many, revive, send
 from tests.app import stepped
 from tests.app.models import Book, Effect
 from tests.support.durable_runs import outcome, row, steps
-from tests.support.polling import until
+from tests.support.polling import NEVER, TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
 PLACES = pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "child processes"])
 #: With these settings, neither a poll nor the sweep can make up for a lost wake-up.
-NO_FALLBACKS = {"DHARA_LEASE_SECONDS": 600, "DHARA_SWEEP_SECONDS": 120, "DHARA_POLL_SECONDS": 60}
-SHORT_LEASE = {"DHARA_LEASE_SECONDS": 1, "DHARA_SWEEP_SECONDS": 0.1}
+NO_FALLBACKS = {"DHARA_LEASE_SECONDS": NEVER, "DHARA_SWEEP_SECONDS": NEVER, "DHARA_POLL_SECONDS": NEVER}
 
 
 def wait_until_asleep(*results, at="paid"):
@@ -32,14 +31,14 @@ def test_each_kind_of_wait_is_woken_at_once(crew, database, flags):
     ]
     from_celery = database.add("", function="tests.app.stepped_celery.from_celery")
     worker = crew.start(*flags, **NO_FALLBACKS)
-    until(lambda: database.effects("charge") == 22, 30)  # this includes the start of the child
+    until(lambda: database.effects("charge") == 22)  # this includes the start of the child
     wait_until_asleep(*orders)
     until(lambda: database.rows("SELECT 1 FROM dhara_step WHERE task_id = %s AND name = 'paid'", from_celery))
     assert send(from_celery, "paid", "yes") == "sent"
     until(lambda: database.task(from_celery)["result"] == [3, "yes"])
     assert {send(result, "paid", "yes") for result in orders} == {"sent"}
-    assert [result.wait(15) for result in orders] == [[3, "yes"]] * 21
-    assert stepped.answers_itself.enqueue().wait(15) == "yes"
+    assert [result.wait(TIMEOUT) for result in orders] == [[3, "yes"]] * 21
+    assert stepped.answers_itself.enqueue().wait(TIMEOUT) == "yes"
     assert (database.effects("charge"), database.effects("book"), worker.stop()) == (22, 22, 0)
     assert database.value("SELECT count(*) FROM dhara_attempt") == 0
     assert "Traceback" not in worker.log
@@ -67,7 +66,7 @@ def test_a_waiting_task_holds_no_thread_connection_or_slot(crew, database):
     worker = crew.start("--concurrency", "1", PGAPPNAME="function", **NO_FALLBACKS)
     wait_until_asleep(*results)
     until(lambda: not database.sessions("function"))
-    assert (database.states(), send(results[-1], "paid", 7), results[-1].wait(15)) == ({"HELD"}, "sent", 7)
+    assert (database.states(), send(results[-1], "paid", 7), results[-1].wait(TIMEOUT)) == ({"HELD"}, "sent", 7)
     assert worker.stop() == 0
     assert database.value("SELECT sum(interrupted + lost + failures) FROM dhara_task") == 0
 
@@ -77,15 +76,15 @@ def test_with_fifo_a_waiting_task_keeps_its_place(crew):
     send(second, "paid")
     crew.start()
     wait_until_asleep(first)
-    stepped.books_once.enqueue().wait(15)
-    send(first, "paid"), second.wait(15)
+    stepped.books_once.enqueue().wait(TIMEOUT)
+    send(first, "paid"), second.wait(TIMEOUT)
     effects = [effect.task for effect in Effect.objects.exclude(task="book").order_by("pk")]
     assert effects == ["start first", "end first", "start second", "end second"]
 
 
 def test_a_step_does_not_make_the_worker_close_its_connection(crew):
     crew.start("--concurrency", "1", DHARA_TEST_DATABASE=json.dumps({"CONN_MAX_AGE": 600}))
-    assert len({stepped.books_once.enqueue().wait(15) for _ in range(3)}) == 1
+    assert len({stepped.books_once.enqueue().wait(TIMEOUT) for _ in range(3)}) == 1
 
 
 def test_the_sweep_makes_up_for_a_sender_and_a_worker_that_died(crew, database):
@@ -97,23 +96,25 @@ def test_the_sweep_makes_up_for_a_sender_and_a_worker_that_died(crew, database):
     database.rows(
         "UPDATE dhara_task SET state = 'COMPLETED', finished_at = now(), result = '3' WHERE queue = 'nowhere'"
     )
-    assert (receiver.wait(15), caller.wait(15)) == (7, [3, None])
+    assert (receiver.wait(TIMEOUT), caller.wait(TIMEOUT)) == (7, [3, None])
 
 
 def test_an_atomic_step_whose_commit_gets_no_reply_takes_effect_once(crew, database, proxy):
     crew.start(DHARA_BACKOFF_BASE_SECONDS=0.01, **proxy.env)
     proxy.swallows = b"COMMIT"
     result = stepped.books_once.enqueue()
-    result.wait(15)
+    result.wait(TIMEOUT)
     assert (proxy.swallowed, database.history(result.id), database.effects("book")) == (1, ["FAILED"], 1)
 
 
 def test_crashes_do_not_add_up_while_a_task_makes_progress(crew, database):
     """The first crash kills the worker. The task is then a suspect, so the second one kills only a child process."""
     result = stepped.crashes_after_each_step.enqueue(2)
-    assert crew.run("dhara_worker", **SHORT_LEASE).ends() == -9
-    worker = crew.start(DHARA_BACKOFF_BASE_SECONDS=0.01, **SHORT_LEASE)
-    result.wait(30)
+    crashed = crew.run("dhara_worker")
+    assert crashed.ends() == -9
+    crew.rescue(crashed)
+    worker = crew.start(DHARA_BACKOFF_BASE_SECONDS=0.01)
+    result.wait(TIMEOUT)
     assert (database.effects("step"), len(database.history(result.id)), worker.lives) == (2, 2, True)
     assert (row(result).lost, row(result).failures) == (0, 1)
 
@@ -122,17 +123,17 @@ def test_crashes_do_not_add_up_while_a_task_makes_progress(crew, database):
 def test_each_row_takes_effect_once(crew, database, tmp_path, fault):
     books = Book.objects.bulk_create(Book() for _ in range(50))
     result = stepped.read_books.enqueue(books[24].pk, str(tmp_path / "go"))
-    worker = crew.start(**SHORT_LEASE)
+    worker = crew.start()
     until((tmp_path / "go.hangs").exists)
     if fault == "cancel":
         cancel(result)
         until(lambda: outcome(result) == "CANCELED")
     else:
-        worker.kill() if fault == "kill" else worker.stop()
+        crew.rescue(worker) if fault == "kill" else worker.stop()
     assert Book.objects.filter(reads=1).count() in (range(1, 25) if fault == "kill" else [25])
     assert row(result).interrupted == 0
-    revive(result) if fault == "cancel" else crew.start(**SHORT_LEASE)
-    assert (result.wait(30), Book.objects.filter(reads=1).count()) == (50, 50)
+    revive(result) if fault == "cancel" else crew.start()
+    assert (result.wait(TIMEOUT), Book.objects.filter(reads=1).count()) == (50, 50)
     assert row(result).progress == {"done": 50, "of": 50}
 
 
@@ -159,12 +160,12 @@ def test_a_cancel_and_a_timeout_stop_the_function_of_an_async_step(crew, databas
     ],
 )
 def test_a_correction_does_not_pay_again_after_a_step_was_cut_off(crew, database, fault, flags, error):
-    worker = crew.start(*flags, **SHORT_LEASE if fault == "kill" else {})
-    result = stepped.pays_slowly.using(timeout=2 if fault == "timeout" else 60).enqueue("card")
+    worker = crew.start(*flags)
+    result = stepped.pays_slowly.using(timeout=2 if fault == "timeout" else NEVER).enqueue("card")
     until(lambda: database.effects("card"))
     if fault == "kill":
-        worker.kill()
-        crew.start(**SHORT_LEASE)
+        crew.rescue(worker)
+        crew.start()
     elif fault == "cancel":
         cancel(result)
     until(lambda: revive(result, arguments={"method": "wallet"}))

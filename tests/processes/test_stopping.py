@@ -16,7 +16,7 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from example_project.localdb.place import PROJECT
 from tests.support.children import children_of
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import NEVER, for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 
@@ -35,40 +35,42 @@ def test_sigterm_in_the_middle_of_claims_strands_nothing(crew, database, trials)
             "INSERT INTO dhara_task (id, backend, queue, function, payload) SELECT gen_random_uuid(), 'default',"
             " 'default', 'tests.app.tasks.add', '{\"args\": [1], \"kwargs\": {}}' FROM generate_series(1, 2000)"
         )
-        worker = crew.start("--concurrency", "4", "--drain-timeout", "5")
+        worker = crew.start("--concurrency", "4")
         pause = random.uniform(0, 0.3)
         ends = time.monotonic() + pause
         until(lambda ends=ends: time.monotonic() > ends)
-        assert worker.stop(20) == 0, f"trial {trial}, after {pause:.3f} s"
+        assert worker.stop() == 0, f"trial {trial}, after {pause:.3f} s"
         assert database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'") == 0
         assert database.value("SELECT count(*) FROM dhara_task WHERE failures + lost + interrupted > 0") == 0
         database.rows("DELETE FROM dhara_task WHERE state <> 'COMPLETED' OR random() < 0.9")
 
 
+@pytest.mark.deadline
 @pytest.mark.versions
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("notify", ["true", "false"])
 def test_an_idle_worker_stops_at_once(crew, database, number, notify):  # C02
-    worker = crew.start("--poll-interval", "30", DHARA_NOTIFY=notify)
+    worker = crew.start("--poll-interval", str(NEVER), DHARA_NOTIFY=notify)
     worker.signal(number)
-    assert worker.ends(2) == 0
+    assert worker.ends(within=2) == 0
     stopped = "SELECT draining_at <= stopped_at FROM dhara_worker WHERE pid = %s"
     assert database.value(stopped, worker.pid)
 
 
+@pytest.mark.deadline
 def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server):  # C02
     worker = server_crew.start()
     until(lambda: server.database.sessions("dhara listen%"))
     server.stop()
     worker.says("has lost the database")
     for_as_long_as(1.5, lambda: worker.lives)  # let the reconnect delay grow
-    assert worker.stop(2) == 0
+    assert worker.stop(within=2) == 0
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("signals", [2, pytest.param(1, marks=pytest.mark.thorough)])
 def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, signals, tmp_path):  # C03
-    worker = crew.start("--drain-timeout", "1" if signals == 1 else "60")
+    worker = crew.start(DHARA_DRAIN_SECONDS=1 if signals == 1 else NEVER)
     other = crew.start("--queues", "idle")
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -77,9 +79,9 @@ def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, 
     worker.signal(signal.SIGTERM)
     if signals == 2:
         worker.says("is draining: 1 running task")
-        worker.interrupt(1 + 5)
-    assert worker.ends(1 + 5) == 0
-    until(lambda: database.effects("held") == 2, 5)
+        worker.interrupt()
+    assert worker.ends() == 0
+    until(lambda: database.effects("held") == 2)
     row = database.task(task)
     assert (row["lease"], row["interrupted"], row["worker_id"]) == (old["lease"] + 1, 1, crew.id_of(third))
     assert unharmed(row)
@@ -123,21 +125,11 @@ def test_a_worker_drains_and_exits_when_its_terminal_is_closed(crew, database, t
     in_terminal = ("sh", "-c", f'exec "$@" <>{os.ttyname(device)} >&0 2>&0', "sh")
     worker = crew.run("dhara_worker", *flags, prefix=in_terminal, settings="twice", PYTHONPATH=tmp_path)
     task = database.add("print_without_terminal", "started", max_attempts=1)
-    until(lambda: database.effects("started") == 1, 30)
+    until(lambda: database.effects("started") == 1)
     os.close(device)
     os.close(terminal)
     assert worker.ends() == 0
     assert database.states(task) == ["COMPLETED"]
-
-
-def test_functions_get_the_drain_time_and_nothing_new_starts(crew, database):  # C03
-    worker = crew.start("--concurrency", "1")
-    first = database.add("nap", "first", 1.5)
-    until(lambda: database.effects("first") == 1)
-    second = database.add("count", "second")
-    assert worker.stop() == 0
-    assert database.states(first, second) == ["COMPLETED", "PENDING"]
-    assert (database.effects("second"), database.task(second)["lease"]) == (0, 0)
 
 
 def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  # C03
@@ -151,19 +143,6 @@ def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  #
     assert database.states(*long) == ["COMPLETED"] * 2
     assert database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'") == 0
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
-
-
-@pytest.mark.parametrize("times", [1, 2])
-def test_a_drain_command_does_not_count_as_a_second_signal(crew, database, times):  # C03
-    worker = crew.start()
-    task = database.add("nap", "once", 2.0)
-    until(lambda: database.effects("once") == 1)
-    for _ in range(times):
-        database.rows("INSERT INTO dhara_command (worker_id, verb) VALUES (%s, 'DRAIN')", crew.id_of(worker))
-    worker.says("is draining: 1 running task")
-    worker.signal(signal.SIGTERM)
-    assert worker.ends() == 0
-    assert (database.states(task), database.task(task)["interrupted"]) == (["COMPLETED"], 0)
 
 
 needs_pid_namespace = pytest.mark.skipif(
@@ -181,7 +160,7 @@ def test_a_worker_stops_on_sigterm_as_pid_1(crew, database):  # C05
     assert database.rows("SELECT pid FROM dhara_worker WHERE name = 'one'") == [(1,)]
     [inner] = subprocess.run(["pgrep", "-P", str(outer.pid)], capture_output=True, text=True).stdout.split()
     os.kill(int(inner), signal.SIGTERM)
-    assert outer.ends(10) == 0
+    assert outer.ends() == 0
     assert "docker run --init" in outer.log
 
 
@@ -192,53 +171,28 @@ def test_a_worker_exits_on_sigterm_during_startup_as_pid_1(crew, tmp_path):
         "from tests.settings import *\nINSTALLED_APPS = [*INSTALLED_APPS, 'slow_app']\n"
     )
     (tmp_path / "slow_app.py").write_text(
-        f"import pathlib, time\npathlib.Path({str(here)!r}).touch()\ntime.sleep(60)\n"
+        f"import pathlib, time\npathlib.Path({str(here)!r}).touch()\ntime.sleep({NEVER})\n"
     )
     outer = crew.run(
         "dhara_worker", prefix=("unshare", "--pid", "--fork", "--kill-child"),
         DJANGO_SETTINGS_MODULE="slow_settings", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}",
     )  # fmt: skip
-    until(here.exists, 30)
+    until(here.exists)
     [inner] = subprocess.run(["pgrep", "-P", str(outer.pid)], capture_output=True, text=True).stdout.split()
     os.kill(int(inner), signal.SIGTERM)
-    assert outer.ends(10) == 143
+    assert outer.ends() == 143
 
 
 def test_an_interrupted_coroutine_is_handed_back_at_once(crew, database):  # C06
     worker = crew.start("--drain-timeout", "0.5")
-    task = database.add("anap", "once", 60.0)
+    task = database.add("anap", "once", NEVER)
     until(lambda: database.effects("once") == 1)
     assert worker.stop() == 0
     row = database.task(task)
     assert (row["state"], row["interrupted"], row["worker_id"]) == ("PENDING", 1, None)
     assert unharmed(row)
     crew.start("--concurrency", "1")
-    until(lambda: database.effects("once") == 2, 5)
-
-
-@pytest.mark.slow
-def test_deploys_cost_no_attempts(crew, database):  # C07
-    task = database.add("nap", "once", 1.5, max_attempts=3)
-    for number in range(1, 6):
-        worker = crew.start("--drain-timeout", "0")
-        until(lambda number=number: database.effects("once") == number)
-        assert worker.stop() == 0
-        assert database.task(task)["interrupted"] == number
-    crew.start()
-    until(lambda: database.states(task) == ["COMPLETED"])
-    assert unharmed(database.task(task))
-    assert database.history(task) == []
-
-
-def test_a_task_is_dead_after_max_interrupted_interruptions(crew, database):  # C08
-    task = database.add("nap", "once", 60.0)
-    for number in range(1, 4):
-        worker = crew.start("--drain-timeout", "0", DHARA_MAX_INTERRUPTED=3)
-        until(lambda number=number: database.effects("once") == number)
-        assert worker.stop() == 0
-    row = database.task(task)
-    assert (row["state"], row["interrupted"], row["error_class"].rpartition(".")[2]) == ("DEAD", 3, "TaskInterrupted")
-    assert database.history(task) == ["INTERRUPTED"]
+    until(lambda: database.effects("once") == 2)
 
 
 @pytest.mark.quick
@@ -300,12 +254,13 @@ def test_a_function_whose_module_is_slow_does_not_start_after_it_was_handed_back
     assert database.effects("body") == 0
 
 
+@pytest.mark.deadline
 def test_an_import_that_does_not_end_counts_as_overdue(crew, database):  # C13
     crew.start("--concurrency", "1")
     slow = database.add("late", "body", function="tests.app.slow.late", timeout=0.5, max_attempts=1)
     until(lambda: database.effects("import of slow") == 1)
     healthy = database.add("count", "healthy")
-    until(lambda: database.states(slow, healthy) == ["DEAD", "COMPLETED"], 3)
+    until(lambda: database.states(slow, healthy) == ["DEAD", "COMPLETED"], within=3)  # the import takes 4 s
     assert database.history(slow) == ["TIMED_OUT"]
     for_as_long_as(4.0, lambda: database.effects("body") == 0)
 
@@ -313,9 +268,9 @@ def test_an_import_that_does_not_end_counts_as_overdue(crew, database):  # C13
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        ("asleep_in_database", (30.0,)),
-        ("leave_thread", ("stays", 30.0)),
-        ("wait_in_c", ("stays", 30.0)),
+        ("asleep_in_database", (NEVER,)),
+        ("leave_thread", ("stays", NEVER)),
+        ("wait_in_c", ("stays", NEVER)),
         ("wait_for_socket", ("stays",)),
     ],
 )
@@ -323,7 +278,7 @@ def test_work_left_running_by_a_function_does_not_delay_the_exit(crew, database,
     worker = crew.start("--drain-timeout", "0.5")
     database.add(name, *arguments)
     until(lambda: database.effects() == 1)
-    assert worker.stop(0.5 + 5) == 0
+    assert worker.stop() == 0
 
 
 def test_signals_at_the_very_end_do_not_change_the_exit_code(crew, database):
@@ -339,7 +294,7 @@ def test_burst_ends_when_nothing_is_ready(crew, database):
     later = database.add("count", "later", run_at="2999-01-01")
     tasks = [database.add("nap", f"nap {n}", 0.6) for n in range(5)]
     worker = crew.run("dhara_worker", "--burst", "--concurrency", "2")
-    assert worker.ends(20) == 0
+    assert worker.ends() == 0
     assert database.states(later, *tasks) == ["PENDING"] + ["COMPLETED"] * 5
 
 
@@ -349,8 +304,8 @@ def test_a_burst_worker_waits_for_a_briefly_locked_task(crew, database):
     with psycopg.connect(**database.parameters) as other:
         other.execute("SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
         burst = crew.run("dhara_worker", "--burst")
-        until(lambda: database.rows(asked) or not burst.lives, 30)
-    assert burst.ends(20) == 0
+        until(lambda: database.rows(asked) or not burst.lives)
+    assert burst.ends() == 0
     assert database.states(task) == ["COMPLETED"]
 
 
@@ -367,16 +322,15 @@ def test_a_burst_fails_where_a_task_stays_locked(database, monkeypatch, caplog):
 
 def test_a_worker_with_all_slots_full_takes_the_next_task_at_once(crew, database):
     tasks = [database.add("nap", f"nap {n}", 0.3) for n in range(8)]
-    crew.start("--concurrency", "1", "--poll-interval", "5", DHARA_NOTIFY="false")
-    until(lambda: database.effects("nap 0") == 1, 10)
-    until(lambda: database.states(*tasks) == ["COMPLETED"] * 8, 5.5)  # 2.4 s of work; a poll would add 5 s
+    crew.start("--concurrency", "1", DHARA_POLL_SECONDS=NEVER, DHARA_NOTIFY="false")
+    until(lambda: database.states(*tasks) == ["COMPLETED"] * 8)
 
 
 def test_max_tasks_drains_the_worker_and_strands_nothing(crew, database):  # D13
     tasks = [database.add("nap", f"nap {n}", 0.5) for n in range(20)]
     for number in (10, 20):
         worker = crew.run("dhara_worker", "--max-tasks", "10", "--concurrency", "4")
-        assert worker.ends(30) == 0
+        assert worker.ends() == 0
         assert database.states(*tasks).count("COMPLETED") == number
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
     assert database.value("SELECT max(lease) FROM dhara_task") == 1

@@ -109,7 +109,7 @@ def test_workers_see_what_was_committed_and_nothing_else(crew, database, setting
     with ThreadPoolExecutor(4) as threads:
         done = list(threads.map(many_orders, "abcd", [each] * 4))
     kept = sorted(text for texts, _ in done for text in texts)
-    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'") == 0, 60)
+    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'") == 0)
     seen = Counter(text for (text,) in database.rows("SELECT task FROM app_effect"))
     assert sorted(seen) == kept  # a task that started too early would add "without its row"
     assert set(seen.values()) == {1}

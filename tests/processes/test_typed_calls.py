@@ -8,6 +8,7 @@ import pytest
 
 from tests.app.models import Note, Parcel
 from tests.app.typed import Basket, Invoice, Line, aecho, describe, echo
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.thorough
 
@@ -24,5 +25,5 @@ def test_values_keep_their_types(crew, flags):
     atomic, plain = describe.enqueue(parcel), echo.enqueue("plain")
     Parcel.objects.update(owner="new")
     crew.start(*flags)
-    assert [result.wait(30) for result in results] == [value] * 3
-    assert (atomic.wait(30), plain.wait(30), Note.objects.get().text) == (None, "plain", "Parcel new")
+    assert [result.wait(TIMEOUT) for result in results] == [value] * 3
+    assert (atomic.wait(TIMEOUT), plain.wait(TIMEOUT), Note.objects.get().text) == (None, "plain", "Parcel new")

@@ -107,4 +107,4 @@ def test_claims_are_durable_by_default_and_behind_a_pooler(witness, crew, reques
     env = {} if how == "default" else QUIET
     id_ = crew.database.add("add", 1)
     crew.run("dhara_worker", **env, **(request.getfixturevalue("pooler").env if "pooled" in how else {}))
-    assert until(lambda: crew.database.task(id_)["progress"], 30) == setting
+    assert until(lambda: crew.database.task(id_)["progress"]) == setting

@@ -58,7 +58,7 @@ def site(server, tmp_path):
     rows("DROP ROLE IF EXISTS site")
     rows("CREATE ROLE site LOGIN PASSWORD 'old' IN ROLE pg_read_all_data, pg_write_all_data")
     url = url_of(server.parameters | {"user": "site:old"})
-    site = Site(tmp_path, server.database, DATABASE_URL=url, DHARA_LEASE_SECONDS=30, DHARA_BACKOFF_BASE_SECONDS=0.01)
+    site = Site(tmp_path, server.database, DATABASE_URL=url, DHARA_BACKOFF_BASE_SECONDS=0.01)
     yield site
     site.end()
 
@@ -225,7 +225,7 @@ def test_a_worker_that_ends_leaves_the_task_its_attempt(site, tmp_path, ending):
         worker.signal(signal.SIGTERM)
         until(lambda: site.database.value("SELECT draining_at FROM dhara_worker"))
     (tmp_path / "go").touch()
-    assert worker.ends(30) == (ending == "burst")
+    assert worker.ends() == (ending == "burst")
     assert site.after_run(task) == ("PENDING", 4, 1)
 
 

@@ -19,7 +19,7 @@ def test_a_worker_stores_warnings_before_it_exits(crew, database, commits, new_d
         (leave_open.enqueue(False), "COMPLETED", []),
         (warned.pay.enqueue(), "COMPLETED", ["failed_after_commit"]),
     ]
-    assert crew.run("dhara_worker", "--burst", *flags, DHARA_TEST_DEFAULTS="1.1", DHARA_LEASE_SECONDS=30).ends(60) == 0
+    assert crew.run("dhara_worker", "--burst", *flags, DHARA_TEST_DEFAULTS="1.1").ends() == 0
     for result, state, kinds in expected:
         result.refresh()
         assert (result.state, [warning.kind for warning in result.warnings]) == (state, kinds), result
@@ -32,7 +32,7 @@ def test_a_result_that_the_database_refuses(crew, database, commits):
     database.rows("ALTER TABLE dhara_task ADD CONSTRAINT refuses CHECK (result <> '3')")
     try:
         result = warned.add.enqueue(1, 2)
-        assert crew.run("dhara_worker", "--burst", DHARA_LEASE_SECONDS=30).ends(60) == 0
+        assert crew.run("dhara_worker", "--burst").ends() == 0
     finally:
         database.rows("ALTER TABLE dhara_task DROP CONSTRAINT refuses")
     result.refresh()

@@ -24,11 +24,11 @@ from django_dhara.management import overview_text, terminal
 from django_dhara.models import Task, Worker
 from tests.app.tasks import add
 from tests.support.minutes import CHARGE, a_crew, a_minute, an_afternoon
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import PROJECT
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.thorough]
+pytestmark = pytest.mark.thorough
 
 ENTERED, LEFT = "\x1b[?1049h", "\x1b[?1049l"
 
@@ -87,7 +87,7 @@ def test_an_invalid_flag_raises_a_command_error(db, words):
 
 def test_an_unreachable_database_prints_one_line_and_exits_with_1(database):
     env = environment(database) | {"DATABASE_URL": "postgresql://nobody@127.0.0.1:9/none"}
-    done = subprocess.run(words("dhara_stats"), env=env, cwd=PROJECT, capture_output=True, text=True, timeout=110)
+    done = subprocess.run(words("dhara_stats"), env=env, cwd=PROJECT, capture_output=True, text=True, timeout=TIMEOUT)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.count("\n") == 1
     assert done.stderr.startswith("CommandError: DATABASES['default'] cannot be reached: ")
@@ -178,7 +178,7 @@ class Screen:
         return [re.sub(r"\r|\x1b\[[\d;?]*[a-zA-Z]", "", picture).split("\n") for picture in pictures]
 
     def shows(self, *texts):
-        until(lambda: self.frames and all(text in "\n".join(self.frames[-1]) for text in texts), 90)
+        until(lambda: self.frames and all(text in "\n".join(self.frames[-1]) for text in texts))
 
     def types(self, keys):
         os.write(self.master, keys)
@@ -187,8 +187,8 @@ class Screen:
         fcntl.ioctl(self.master, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def ends(self):
-        code = self.popen.wait(60)
-        until(lambda: LEFT in self.written, 60)
+        code = self.popen.wait(TIMEOUT)
+        until(lambda: LEFT in self.written)
         return code
 
     @property
@@ -201,7 +201,7 @@ class Screen:
             self.popen.kill()
             self.popen.wait()
         os.close(self._slave)
-        self._reader.join(10)
+        self._reader.join(TIMEOUT)
         os.close(self.master)
 
 
@@ -231,7 +231,7 @@ def test_top_fits_80_by_24_follows_the_queue_and_ends_with_q(screen):
     top.types(b"r")
     top.shows("the last hour")
     top.resize(10, 50)
-    until(lambda: len(top.frames[-2]) <= 10, 60)
+    until(lambda: len(top.frames[-2]) <= 10)
     assert all(overview_text.display_width(line) <= 50 for line in top.frames[-2])
     top.types(b"q")
     assert top.ends() == 0
@@ -253,12 +253,12 @@ def test_top_restores_the_terminal_while_suspended(screen):
     top = screen()
     top.shows("Queue email")
     top.types(b"\x1a")
-    until(lambda: LEFT in top.written, 60)
-    until(lambda: ") T " in Path(f"/proc/{top.popen.pid}/stat").read_text(), 60)  # an earlier SIGCONT would be lost
+    until(lambda: LEFT in top.written)
+    until(lambda: ") T " in Path(f"/proc/{top.popen.pid}/stat").read_text())  # an earlier SIGCONT would be lost
     assert top.is_as_before
     seen = len(top.frames)
     top.popen.send_signal(signal.SIGCONT)
-    until(lambda: len(top.frames) > seen, 60)
+    until(lambda: len(top.frames) > seen)
     top.types(b"q")
     assert top.ends() == 0
 
@@ -282,7 +282,7 @@ def test_top_reports_an_unreachable_database_and_keeps_running(screen, proxy):
     proxy.cut()
     top.shows("cannot be reached", "Queue email is behind")
     proxy.thaw()
-    until(lambda: "cannot be reached" not in "\n".join(top.frames[-1]), 60)
+    until(lambda: "cannot be reached" not in "\n".join(top.frames[-1]))
     top.types(b"q")
     assert top.ends() == 0
 
@@ -290,7 +290,7 @@ def test_top_reports_an_unreachable_database_and_keeps_running(screen, proxy):
 def test_top_requires_a_terminal(database):
     done = subprocess.run(
         words("dhara_top"), env=environment(database), cwd=PROJECT, stdin=subprocess.DEVNULL, capture_output=True,
-        text=True, timeout=110,
+        text=True, timeout=TIMEOUT,
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "CommandError: dhara_top needs a terminal. Use dhara_stats instead.\n"
@@ -298,6 +298,6 @@ def test_top_requires_a_terminal(database):
 
 def test_a_failure_handler_that_was_not_needed_is_not_counted_as_a_run(crew):
     handler = add.using(after=add.enqueue(1, 2), when="dead").enqueue(3, 4)
-    assert crew.run("dhara_worker", "--burst").ends(60) == 0
+    assert crew.run("dhara_worker", "--burst").ends() == 0
     assert Task.objects.get(id=handler.id).state == "CANCELED"
     assert stats.history("default", None, stats.RANGES["1h"]).total.runs == 1

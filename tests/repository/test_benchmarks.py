@@ -552,7 +552,6 @@ def test_the_rows_of_a_shape_are_rows_that_a_claim_takes(shape, django_assert_ma
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_a_quick_run_prints_all_results_as_one_json_object():
     run = subprocess.run(
         [sys.executable, "-m", "benchmarks", "W1", "W10", "--quick", "--peers", "none", "--json"],

@@ -32,11 +32,11 @@ from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.screen import Screen
 from example_project.shop.management.commands.dhara_demo import Command
 from example_project.shop.models import Order, Product, Receipt
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import a_task
 
 # Marked `versions` because a change in Django would show up in the shop.
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -415,7 +415,7 @@ def demo_pids():
 
 
 def wait_for_workers(process):
-    until(lambda: len(demo_pids()) >= 3 or process.poll() is not None, 60, what="the demo's three workers")
+    until(lambda: len(demo_pids()) >= 3 or process.poll() is not None, what="the demo's three workers")
     assert process.poll() is None, process.stdout.read()
     assert len(demo_pids()) == 3
 
@@ -426,12 +426,11 @@ def lives(pid):
 
 
 def finished(process):
-    said, _ = process.communicate(timeout=100)
+    said, _ = process.communicate(timeout=TIMEOUT)
     return process.returncode, said
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
     foreign = a_task(function="somebody.elses", queue="theirs")
     code, said = finished(demo("--orders", "60"))
@@ -447,7 +446,6 @@ def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 @pytest.mark.parametrize("word", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_demo_leaves_no_process(demo, word):
     process = demo("--orders", "600")
@@ -460,7 +458,6 @@ def test_a_stopped_demo_leaves_no_process(demo, word):
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 def test_a_killed_demo_leaves_no_process(demo):
     process = demo("--orders", "600")
     wait_for_workers(process)
@@ -469,7 +466,6 @@ def test_a_killed_demo_leaves_no_process(demo):
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 def test_a_demo_whose_worker_dies_says_so(demo):
     process = demo("--orders", "600")
     wait_for_workers(process)
@@ -481,7 +477,6 @@ def test_a_demo_whose_worker_dies_says_so(demo):
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 def test_a_served_shop_has_an_admin_and_closes_cleanly(demo):
     process = demo("--orders", "0", "--serve")
     said = ""
@@ -490,8 +485,8 @@ def test_a_served_shop_has_an_admin_and_closes_cleanly(demo):
         assert line, said
         said += line
     site = re.search(r"http://[\d.:]+/", said)[0]
-    assert b"The shop" in urllib.request.urlopen(site, timeout=20).read()
-    assert b"Log in" in urllib.request.urlopen(f"{site}admin/", timeout=20).read()
+    assert b"The shop" in urllib.request.urlopen(site, timeout=TIMEOUT).read()
+    assert b"Log in" in urllib.request.urlopen(f"{site}admin/", timeout=TIMEOUT).read()
     until(lambda: Receipt.objects.exists())
     until(lambda: sorted(state for _, state in exhibited()) == ["CANCELED", "DEAD", "PENDING", "RUNNING"])
     process.send_signal(signal.SIGINT)
@@ -521,12 +516,11 @@ def home():
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 def test_the_demo_starts_a_postgresql_of_its_own(home):
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("DJANGO", "DATABASE", "PG"))}
     command = [sys.executable, "manage.py", "dhara_demo", "--orders", "20"]
     environment = kept | {"LOCALDB_HOME": str(home), "LOCALDB_PROFILE": "test-demo"}
-    run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=100)
+    run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
     assert run.returncode == 0, run.stdout + run.stderr
     left = subprocess.run(["ps", "-eww", "-o", "args="], capture_output=True, text=True).stdout
     assert str(home) not in left

@@ -25,7 +25,7 @@ from django_dhara.tasks import recurrence, registry
 from django_dhara.testing import assert_scheduled, enqueued, fire, run_all
 from example_project.shop.models import Order, Product
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])

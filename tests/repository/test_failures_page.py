@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "tests/FAILURES.md"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE, TESTS = ROOT / "django_dhara", ROOT / "tests"

@@ -61,7 +61,7 @@ from psycopg.pq import ExecStatus
 from tests.support import private_uses
 from tests.support.polling import until
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 ENTRIES = []
 ADVICE = (
@@ -90,7 +90,7 @@ def relies_on(library, names, files, optimization=None):
                 )
                 raise
 
-        return pytest.mark.versions(test)
+        return test
 
     return declare
 
@@ -609,7 +609,7 @@ def test_only_a_function_of_a_module_can_be_a_task():
 
 
 @relies_on("Django", "_ignore_unknown_kwargs", "mail/backend.py")
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="MAILERS was added in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="needs Django 6.1 or later")
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
 def test_a_mailer_is_told_which_arguments_came_from_the_caller(settings):
     """The email backend rejects a caller's connection arguments, because the worker would not use them."""
@@ -788,7 +788,7 @@ def test_the_admins_functions_for_cells_and_keys():
 
 
 @relies_on("Django", "django.utils.csp.nonce_attr", "templatetags/dhara_csp.py")
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="nonce_attr() was added in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="needs Django 6.1 or later")
 def test_a_nonce_can_be_rendered():
     """The templates also load on versions of Django that lack the tag for this."""
     from django.utils.csp import nonce_attr

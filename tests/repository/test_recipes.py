@@ -36,7 +36,7 @@ from django_dhara.testing import (
 from example_project.localdb.place import PROJECT
 from example_project.shop.models import Product
 from tests.support.mail_settings import HAS_MAILERS, LOCMEM
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import free_port
 from tests.support.servers import crew, database  # noqa: F401
 
@@ -488,7 +488,7 @@ def test_an_answer_can_be_read_while_a_worker_writes_it(crew, chat, tmp_path):
 
 def visit(port):
     """Return whether the server on this port has answered a request with 200."""
-    browser = HTTPConnection("127.0.0.1", port, timeout=15)
+    browser = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     try:
         browser.request("GET", "/")
         return browser.getresponse().status == 200
@@ -503,16 +503,16 @@ def test_a_worker_beside_runserver_runs_tasks_and_reloads_changed_code(crew, dat
     commands = re.findall(r"^python manage\.py (.*)", RECIPES[BESIDE_RUNSERVER], flags=re.MULTILINE)
     serve, work, enqueue = map(shlex.split, commands)
     server = crew.run(*serve, str(port), **env)
-    until(lambda: visit(port), 30)
+    until(lambda: visit(port))
     assert database.states() == {"PENDING"}
     worker = crew.run(*work, **env)
-    worker.says("Hello from the worker!", seconds=30)
+    worker.says("Hello from the worker!")
 
     tasks = tmp_path / "shop/tasks.py"
     tasks.write_text(tasks.read_text().replace("Hello from", "Good morning from"))
     # The watcher may not have seen the file's first version yet.
-    until(lambda: "tasks.py changed" in worker.log or tasks.touch(), 30)
-    until(lambda: worker.log.count(" serves ") > 1, 30)
-    assert crew.run(*enqueue, **env).ends(30) == 0
-    worker.says("Good morning from the worker!", seconds=30)
+    until(lambda: "tasks.py changed" in worker.log or tasks.touch())
+    until(lambda: worker.log.count(" serves ") > 1)
+    assert crew.run(*enqueue, **env).ends() == 0
+    worker.says("Good morning from the worker!")
     assert "from the worker!" not in server.log

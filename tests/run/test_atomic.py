@@ -21,6 +21,7 @@ from django_dhara.states import State
 from django_dhara.tasks import registry, task
 from django_dhara.worker import Worker
 from tests.app.models import Effect, Note
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -134,14 +135,14 @@ def test_a_lock_on_the_row_is_waited_for(set_hook):
         with transaction.atomic():
             Task.objects.select_for_update().get(id=result.id)
             locked.set()
-            go_on.wait(10)
+            go_on.wait(TIMEOUT)
         connections.close_all()
 
     holder = threading.Thread(target=hold_the_row)
 
     def start_holding():
         holder.start()
-        locked.wait(10)
+        locked.wait(TIMEOUT)
         threading.Timer(0.3, go_on.set).start()
 
     set_hook(start_holding)

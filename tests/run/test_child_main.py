@@ -15,7 +15,7 @@ from django_dhara.errors import LeaseLost
 from django_dhara.run import execution, interrupts
 from django_dhara.run.child_main import Child
 from django_dhara.run.state import Stop
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.runs import a_run
 
 CANCEL = ("state", True, False, False)
@@ -49,7 +49,7 @@ def call_coroutine(child):
 def test_a_waiting_coroutine_shows_its_stack_and_can_be_canceled(child, pipe):
     def interfere():
         child._dispatch_message("stack", 7)
-        pipe[0].poll(30)
+        pipe[0].poll(TIMEOUT)
         child._dispatch_message(*CANCEL)
 
     callbacks[:] = [interfere]

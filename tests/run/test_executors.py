@@ -15,6 +15,7 @@ from django_dhara.run.async_executor import BLOCKED_SECONDS, AsyncExecutor
 from django_dhara.run.process_executor import EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS, ProcessExecutor
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.worker.claim.suspects import Suspects
+from tests.support.polling import TIMEOUT
 from tests.support.runs import a_run
 
 
@@ -119,5 +120,5 @@ def test_the_event_loop_does_not_take_the_script_prefix_of_the_thread_that_start
         loop = executor._get_or_start_loop()
     seen = SimpleQueue()
     loop.call_soon_threadsafe(lambda: seen.put(executor._context.run(get_script_prefix)))
-    assert seen.get(timeout=60) == "/shop/"
+    assert seen.get(timeout=TIMEOUT) == "/shop/"
     executor.close()

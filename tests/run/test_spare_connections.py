@@ -273,7 +273,7 @@ def test_an_idle_spare_is_closed(connect, database, monkeypatch):
     wrapper = connect()
     for _ in range(2):
         pid, _ = run(wrapper)
-        until(lambda pid=pid: not is_open(database, pid) and spare_connections._closer is None, 5)
+        until(lambda pid=pid: not is_open(database, pid) and spare_connections._closer is None)
 
 
 def test_a_terminated_spare_is_replaced(connect, database):

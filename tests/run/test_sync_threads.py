@@ -8,7 +8,7 @@ import pytest
 
 from django_dhara.run import pace, sync_threads
 from django_dhara.run.sync_threads import BorrowedThread
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 
 
 @pytest.fixture(autouse=True)
@@ -19,16 +19,16 @@ def _no_other_threads(monkeypatch):
 
 
 def thread_of(borrowed):
-    return borrowed.submit(threading.current_thread).result(5)
+    return borrowed.submit(threading.current_thread).result(TIMEOUT)
 
 
 def test_the_next_function_gets_the_same_thread_after_its_cleanup():
     first, may_finish, order = BorrowedThread(), threading.Event(), []
     thread = thread_of(first)
-    first.give_back(lambda: may_finish.wait(5) and order.append("cleanup"))
+    first.give_back(lambda: may_finish.wait(TIMEOUT) and order.append("cleanup"))
     call = BorrowedThread().submit(lambda: order.append(threading.current_thread()))
     may_finish.set()
-    call.result(5)
+    call.result(TIMEOUT)
     assert order == ["cleanup", thread]
 
 
@@ -36,7 +36,7 @@ def test_a_thread_is_reused_only_after_it_was_given_back():
     first, second = BorrowedThread(), BorrowedThread()
     thread = thread_of(first)
     assert thread_of(second) is not thread is thread_of(first)
-    first.give_back(lambda: None).result(5)
+    first.give_back(lambda: None).result(TIMEOUT)
     assert thread_of(BorrowedThread()) is thread
 
 
@@ -45,7 +45,7 @@ def test_a_thread_exits_when_it_is_idle_but_not_while_it_is_lent(monkeypatch):
     lent, returned = BorrowedThread(), BorrowedThread()
     lent_thread, idle_thread = thread_of(lent), thread_of(returned)
     returned.give_back(lambda: None)
-    until(lambda: not idle_thread.is_alive(), 5)
+    until(lambda: not idle_thread.is_alive())
     assert thread_of(lent) is lent_thread
     assert thread_of(BorrowedThread()) is not idle_thread
     lent.give_back(lambda: None)
@@ -60,17 +60,17 @@ def test_the_cleanup_runs_if_a_thread_is_given_back_just_as_its_wait_times_out(m
                 return super().get(timeout=timeout)
             except Empty:
                 has_timed_out.set()
-                is_given_back.wait(5)  # as if another thread held the GIL
+                is_given_back.wait(TIMEOUT)  # as if another thread held the GIL
                 raise
 
     monkeypatch.setattr(sync_threads, "_Calls", Calls)
     borrowed = BorrowedThread()
     thread = thread_of(borrowed)
-    assert has_timed_out.wait(5)
+    assert has_timed_out.wait(TIMEOUT)
     monkeypatch.setattr(sync_threads, "IDLE_SECONDS", 0.01)
     cleanup = borrowed.give_back(lambda: None)
     is_given_back.set()
-    until(lambda: not thread.is_alive(), 5)
+    until(lambda: not thread.is_alive())
     assert cleanup.done()
     assert not sync_threads._idle
 
@@ -85,7 +85,7 @@ def test_the_cleanup_follows_the_pending_calls_and_cannot_be_canceled():
     assert not cleanup.cancel()
     assert not sync_threads._idle
     go.set()
-    cleanup.result(5)
+    cleanup.result(TIMEOUT)
     assert calls == ["pending", "cleanup"]
     assert isinstance(failed.exception(), ValueError)
 
@@ -96,7 +96,7 @@ def test_a_thread_counts_as_busy_once_however_many_calls_are_pending():
         borrowed.submit(go.wait, 5)
     assert sync_threads.count_busy() == 1
     go.set()
-    until(lambda: sync_threads.count_busy() == 0, 5)
+    until(lambda: sync_threads.count_busy() == 0)
 
 
 class Clock:

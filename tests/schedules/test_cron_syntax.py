@@ -15,7 +15,7 @@ from django_dhara.tasks.cron_syntax import MAX_LINE_LENGTH
 from django_dhara.tasks.recurrence import Recurrence
 from tests.upgrades.versions import NoHistory, files_of
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 NOW = datetime(2026, 3, 4, 5, 6, 7, tzinfo=UTC)
 

@@ -15,7 +15,7 @@ from django_dhara.tasks.schedule_times import NICKNAMES, Cron
 from tests.support import cronie
 from tests.support.effort import examples, some
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 DAY, MICROSECOND = timedelta(days=1), timedelta(microseconds=1)
 

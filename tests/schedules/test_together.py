@@ -22,7 +22,7 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_one
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import ago
 from tests.support.sessions import held, wait
 
@@ -81,7 +81,7 @@ def test_a_slot_stays_due_while_an_open_transaction_enqueues_its_unique_task(ses
     hourly(add.bind(1), "not unique")
     with transaction.atomic():
         index.enqueue(7)
-        assert len(worker.start(lambda execute: take(at, execute)).result(20)) == 2
+        assert len(worker.start(lambda execute: take(at, execute)).result(TIMEOUT)) == 2
         assert schedules.get("hourly").next_slot == at
         transaction.set_rollback(not is_committed)
     assert len(take(at, worker.execute)) == (not is_committed)
@@ -122,7 +122,7 @@ def test_a_slot_stays_due_while_the_expiry_of_its_waiting_task_is_locked(session
     index.using(expires=MINUTE).enqueue(7)
     with transaction.atomic():
         index.using(expires=HOUR).enqueue(7)
-        assert worker.start(lambda execute: take(at, execute)).result(20) == []
+        assert worker.start(lambda execute: take(at, execute)).result(TIMEOUT) == []
         assert schedules.get("hourly").next_slot == at
 
 
@@ -308,7 +308,7 @@ def test_a_former_row_is_not_merged_if_a_slot_was_taken_during_the_statement(rel
         merge = worker.start(lambda execute: execute(renames._MERGE, given))
         until(lambda: keeper.execute("SELECT pg_blocking_pids(%(pid)s)", {"pid": worker.pid})[0][0])
         assert "shop.old" in [started.function for started in take(schedules.get("shop.old").next_slot)]
-    assert (merge.result(20), names()) == ([], ["shop.new", "shop.old"])
+    assert (merge.result(TIMEOUT), names()) == ([], ["shop.new", "shop.old"])
 
 
 def test_a_merge_leaves_no_history_behind_if_the_former_row_is_run_by_hand_during_the_statement(release, sessions):
@@ -322,7 +322,7 @@ def test_a_merge_leaves_no_history_behind_if_the_former_row_is_run_by_hand_durin
         merge = worker.start(renames.apply_renames, "default")
         assert not wait(merge, worker, keeper)
         assert schedules.run_now("shop.old")
-    assert (merge.result(20), names()) == ({"shop.new"}, ["shop.new"])
+    assert (merge.result(TIMEOUT), names()) == ({"shop.new"}, ["shop.new"])
     assert not Slot.objects.exclude(schedule_id=schedules.get("shop.new").id).exists()
 
 
@@ -346,7 +346,7 @@ def test_a_slot_that_is_taken_while_its_schedule_is_deleted_is_deleted_too(relea
         assert schedules.run_now("hourly") if is_by_hand else take(row.next_slot)
         deleted = deleter.start(DELETIONS[deletion], row)
         wait(deleted, deleter, watcher)
-    deleted.result(20)
+    deleted.result(TIMEOUT)
     assert (names(), Slot.objects.count()) == ([], 0)
 
 

@@ -42,7 +42,7 @@ def problems(text):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -65,7 +65,7 @@ def test_a_text_is_taken_apart_into_terms(text, expected):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("text", "position", "word", "message", "corrected"),
     [
@@ -105,7 +105,7 @@ def test_a_syntax_error_has_a_position_and_a_remedy(text, position, word, messag
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_all_problems_are_reported_and_corrected_at_once():
     error = problems("stat:dead queue:x staet:dead")
     assert [problem.position for problem in error.problems] == [0, 18]
@@ -113,13 +113,13 @@ def test_all_problems_are_reported_and_corrected_at_once():
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize("text", ["x" * 2001, " ".join(map(str, range(MAX_TERMS + 1))), "queue:" + "a," * 100 + "a"])
 def test_a_search_that_is_too_long_is_refused(text):
     assert "at most" in str(problems(text))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_every_field_has_an_example_that_is_understood():
     for name, field in FIELDS.items():
         assert parse(field.example.replace("018f2c3a-…", str(UUID(int=1))).replace("order:…", "order:1")), name
@@ -154,14 +154,14 @@ some_terms = st.one_of(
 searches = st.lists(some_terms, max_size=5, unique=True).map(lambda found: Search(tuple(found)))
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @examples(100)
 @given(searches)
 def test_a_search_can_be_written_and_read_again(asked):
     assert parse(str(asked)) == asked
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @examples(300)
 @given(st.text(max_size=200) | st.text('ab:",\\- *.<>=0123456789', max_size=60))
 @example('"')
@@ -181,7 +181,7 @@ def test_any_text_is_parsed_or_refused_with_a_reason(text):
         assert parse(str(asked)) == asked
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -201,7 +201,7 @@ def test_a_time_is_in_the_time_zone_of_django_unless_it_says_otherwise(text, exp
         assert times.parse_moment(text, NOW).astimezone(UTC).isoformat() == expected
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_search_with_resolved_times_means_the_same_later():
     fixed = parse("state:dead after:2h -before:2026-11-01").at(NOW)
     assert str(fixed) == 'state:dead after:"2026-11-30T10:00:00+00:00" -before:"2026-11-01T00:00:00+00:00"'
@@ -321,7 +321,7 @@ def test_each_search_finds_the_expected_tasks(shop, text):
     assert named(shop, found(text)) == SEARCHES[text]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_task_is_found_by_its_id_or_the_beginning_of_it(shop):
     for name, task in shop.items():
         assert named(shop, found(str(task.id))) == name
@@ -331,7 +331,7 @@ def test_a_task_is_found_by_its_id_or_the_beginning_of_it(shop):
     assert len(found(str(shop["dead"].id)[:4])) == len(shop)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_count_is_exact_up_to_a_bound(shop):
     assert search.count("default", parse("state:dead,canceled"))[:3] == (3, False, None)
     assert search.count("default", parse("state:dead,canceled"), most=2)[:2] == (2, True)
@@ -402,7 +402,7 @@ def everything_of_the_shop(shop):
     return Task.objects.all()
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     "cursor",
     ["x", "older", "older~x", "newer~", "up~018f", f"older~2026-11-30T00:00:00+00:00~{UUID(int=1)}", "older~" * 99],
@@ -468,7 +468,7 @@ def test_a_slow_payload_search_scans_fewer_rows(db, monkeypatch):
     assert (len(page.ids), page.looked.rows) == (1, 200)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_nested_time_limits_use_the_shorter_one_and_restore_the_outer_one(db):
     from django_dhara.database.sql import TooSlow, time_limit
 
@@ -505,7 +505,7 @@ def test_no_value_becomes_sql(shop, word, field):
     assert Task.objects.count() == len(shop)
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_queue_with_special_characters_is_found_by_its_name(db):
     names = ["a,b", 'say "hi"', "back\\slash", "-minus", "co:lon", "sp ace", "ünï", "pa*tern", "\u202eright", "a\nb"]
     for name in names:

@@ -10,7 +10,7 @@ from django_dhara import Call, Context, Task, TaskResult, enqueue_many, task
 from django_dhara.tasks import static_types
 from django_dhara.testing import run_all
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 @task

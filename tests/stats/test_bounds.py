@@ -14,7 +14,7 @@ from django_dhara.models import Queue, Task, Worker
 from django_dhara.operate import fleet
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.usefixtures("frozen_clock")]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.usefixtures("frozen_clock")]
 
 
 def workers(number, *, name="killed", silent=3000, **columns):

@@ -20,10 +20,11 @@ from django_dhara.models import Command, Minute, Quarter, Queue, Task, Worker
 from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
 from django_dhara.stats import current as present
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
+from tests.support.polling import TIMEOUT
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions, pytest.mark.usefixtures("frozen_clock")]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.usefixtures("frozen_clock")]
 
 
 @pytest.mark.quick
@@ -242,11 +243,11 @@ def test_concurrent_rollups_move_each_minute_once(sessions, monkeypatch, bug):
             session.holds = True
         both = [session.start(move_minutes) for session in rollers]
         assert not any(wait(future, session, watcher) for future, session in zip(both, rollers, strict=True))
-    assert [future.result(30) for future in both] == [[(100,)], [(100,)]] or bug
+    assert [future.result(TIMEOUT) for future in both] == [[(100,)], [(100,)]] or bug
     for session in rollers:
         session.holds = False
     for future in [session.start(rolled_up) for session in rollers]:
-        future.result(60)
+        future.result(TIMEOUT)
     assert (sums()[0] == before) is not bool(bug)
 
 
@@ -262,7 +263,7 @@ def test_a_rollup_killed_midway_moves_nothing(sessions, execute):
     assert not wait(future, killed, watcher), "it is not between the deletion and the insertion"
     watcher.connection.execute("SELECT pg_terminate_backend(%s)", [killed.pid])
     with pytest.raises(psycopg.OperationalError):
-        future.result(20)
+        future.result(TIMEOUT)
     other.end()
     assert Minute.objects.count() == moved
     rolled_up(execute)

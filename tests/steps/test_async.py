@@ -12,6 +12,7 @@ from django_dhara.steps.running.step_methods import _as_sync
 from tests.app.models import Book, Note
 from tests.app.tasks import add
 from tests.support.durable_runs import ascripted, enqueue, finish, note, notes, outcome, pass_deadlines, steps, work
+from tests.support.polling import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("db")
 
@@ -41,7 +42,7 @@ def test_a_fallback_does_not_follow_an_atomic_step_that_commits_after_its_timeou
 
     def charge():
         has_begun.set()
-        assert has_timed_out.wait(15)
+        assert has_timed_out.wait(TIMEOUT)
         note("card")()
 
     async def expire(limit):

@@ -22,7 +22,7 @@ from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 pytestmark = [
     pytest.mark.thorough,
     pytest.mark.usefixtures("db"),
-    pytest.mark.versions,
+    pytest.mark.oldest,
 ]  # frames and asyncio differ between versions
 REFUNDED = ["ship!", "ship!", "refund"]
 

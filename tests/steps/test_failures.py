@@ -38,6 +38,7 @@ from tests.app.models import Book, Parcel
 from tests.app.tasks import add
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import ascripted, bind, enqueue, outcome, pass_deadlines, row, steps, work
+from tests.support.polling import TIMEOUT
 from tests.support.step_effects import ALWAYS, Declined, Effects, last_error
 
 pytestmark = [
@@ -599,7 +600,7 @@ def test_a_task_does_not_complete_without_the_value_of_a_step_that_has_succeeded
         loop, deadline, has_expired = deadlines[0]
         loop.call_soon_threadsafe(deadline.reschedule, 0)
         loop.call_soon_threadsafe(loop.call_later, 0.05, has_expired.set)
-        assert has_expired.wait(10)
+        assert has_expired.wait(TIMEOUT)
 
     async def body(context):
         try:

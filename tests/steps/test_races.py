@@ -22,7 +22,7 @@ from tests.app.tasks import add
 from tests.support import durable_runs as runs
 from tests.support.durable_runs import after_statement, call, claim, enqueue, here, note, notes, outcome, settle, work
 from tests.support.flows import prune
-from tests.support.polling import WaitExpired, until
+from tests.support.polling import TIMEOUT, WaitExpired, until
 from tests.support.rows import OTHER_WORKER, WORKER, a_task
 from tests.support.sessions import Operator, at_once, planted, wait
 from tests.support.waits import a_step
@@ -240,7 +240,7 @@ def test_a_worker_that_freezes_before_its_commit_does_not_keep_the_task(guard, o
     def freeze():
         runs.rescue(other.execute, run)
         with suppress(WaitExpired):
-            claims.append(until(lambda: claim(other.execute, OTHER_WORKER), 1 if guard.is_removed else 15))
+            claims.append(until(lambda: claim(other.execute, OTHER_WORKER), within=1 if guard.is_removed else TIMEOUT))
 
     options = {"LEASE_SECONDS": 0.5, "SWEEP_SECONDS": 0.1, "POLL_SECONDS": 0.1}
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}

@@ -38,7 +38,7 @@ async def exports(context):
         with suppress(asyncio.CancelledError):
             if context.lease == 1:
                 simulate_cancel()
-                await asyncio.sleep(60)
+                await asyncio.sleep(600)
             return "whole"
         return "half"
 
@@ -55,15 +55,15 @@ def catches(context):
     Effect.objects.create(task="half")
     with suppress(asyncio.CancelledError):
         context.progress("started")
-        sleep(60)
+        sleep(600)
 
 
 @pytest.mark.thorough
 @pytest.mark.usefixtures("crew")
 def test_an_atomic_task_that_catches_its_cancellation_in_a_child_rolls_back(request, new_defaults):
-    request.getfixturevalue("crew").start("--processes", "1", DHARA_LEASE_SECONDS=30)
+    request.getfixturevalue("crew").start("--processes", "1")
     result = catches.enqueue()
-    until(lambda: result.refresh() or result.progress, 30)
+    until(lambda: result.refresh() or result.progress)
     cancel(result)
     until(lambda: result.refresh() or result.is_finished)
     assert (result.state, Effect.objects.count()) == ("CANCELED", 0)

@@ -21,6 +21,10 @@ def preloaders_of(worker):
     return {pid for pid in _started_by(worker.pid) if _is_preloader(pid)}
 
 
+def descendants_of(parent):
+    return [pid for child in _started_by(parent) for pid in (child, *descendants_of(child))]
+
+
 def own_worker():
     """In a child process: the id of its worker."""
     parent = os.getppid()

@@ -1,7 +1,6 @@
 """Stops the clocks of PostgreSQL and Python at the same instant.
 
-The schema `frozen` has its own versions of PostgreSQL's clock functions. It comes before `pg_catalog` in the search
-path, so the package's SQL runs unchanged. Monotonic clocks keep running, and so do timeouts.
+Monotonic clocks keep running, and so do timeouts.
 """
 
 from contextlib import contextmanager
@@ -13,34 +12,17 @@ from uuid import UUID
 
 import time_machine
 
+from tests.support.database_clock import define_functions, move_defaults
+
 #: Every test starts at this time, which is in the middle of a minute, a quarter hour and a day.
 START = datetime(2026, 10, 14, 14, 22, 30, tzinfo=UTC)
 
-_FUNCTIONS = ("clock_timestamp", "now", "statement_timestamp", "transaction_timestamp")
-
-#: A column's default is bound to its function when it is set, so the search path does not affect it.
-_BIND_DEFAULTS = """
-FOR statement IN
-    SELECT format('ALTER TABLE %s ', adrelid::regclass)
-           || string_agg(format('ALTER %I SET DEFAULT {schema}.statement_timestamp()', attname), ', ')
-    FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
-    WHERE adbin::text LIKE '%:funcid ' || '{previous}.statement_timestamp'::regproc::oid || ' %'
-    GROUP BY adrelid
-LOOP
-    EXECUTE statement;
-END LOOP;
-"""
-
-_CREATE_SCHEMA = "CREATE SCHEMA frozen; GRANT USAGE ON SCHEMA frozen TO PUBLIC;"
-
-_FREEZE = f"""DO $$ DECLARE statement text; BEGIN
-{_BIND_DEFAULTS.format(previous="pg_catalog", schema="frozen")}
+_FREEZE = f"""{move_defaults("pg_catalog", "frozen")} DO $$ BEGIN
 EXECUTE format('ALTER DATABASE %I SET search_path = public, frozen, pg_catalog', current_database());
 SET search_path = public, frozen, pg_catalog;
 END $$"""
 
-_THAW = f"""DO $$ DECLARE statement text; BEGIN
-{_BIND_DEFAULTS.format(previous="frozen", schema="pg_catalog")}
+_THAW = f"""{move_defaults("frozen", "pg_catalog")} DO $$ BEGIN
 EXECUTE format('ALTER DATABASE %I RESET search_path', current_database());
 RESET search_path;
 DROP SCHEMA frozen CASCADE;
@@ -77,8 +59,7 @@ class FrozenClock:
         self._execute(self._functions())
 
     def _functions(self):
-        definition = f"RETURNS timestamptz STABLE PARALLEL SAFE RETURN timestamptz '{self.now}'"
-        return "".join(f"CREATE OR REPLACE FUNCTION frozen.{name}() {definition};" for name in _FUNCTIONS)
+        return define_functions("frozen", f"timestamptz '{self.now}'")
 
     def _new_id(self):
         """Return a UUIDv7 of the frozen time. The real generators never go back in time, or ignore time-machine."""

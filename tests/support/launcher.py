@@ -21,6 +21,7 @@ from functools import cache
 from pathlib import Path
 
 from example_project.localdb.place import PROJECT
+from tests.support.polling import TIMEOUT
 
 #: Variables that change what `django.setup()` does, such as which apps it installs. A launcher that has already set up
 #: Django cannot apply them.
@@ -95,7 +96,7 @@ class Launcher:
 
     def close(self):
         self._control.close()
-        self._process.wait(15)
+        self._process.wait(TIMEOUT)
 
 
 class Forked:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from example_project.localdb.cluster import Cluster
 from example_project.localdb.place import PROJECT, Place
-from tests.support.polling import exit_code, until
+from tests.support.polling import TIMEOUT, exit_code, until
 
 ROOT = os.geteuid() == 0
 
@@ -78,14 +78,14 @@ class Lab:
     def run(self, code: str, **env: str) -> str:
         """Run Python code to its clean end and return what it printed."""
         process = self.spawn(code, **env)
-        out, err = process.communicate(timeout=60)
+        out, err = process.communicate(timeout=TIMEOUT)
         assert process.returncode == 0, err
         return out
 
     def command(self, *words: str, **env: str) -> subprocess.CompletedProcess:
         """Run `python -m example_project.localdb`."""
         command = [sys.executable, "-m", "example_project.localdb", *words]
-        return subprocess.run(command, env=self.env | env, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, env=self.env | env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
 
     def is_up(self) -> bool:
         return self.cluster.reply() == "ready"
@@ -138,4 +138,4 @@ def heard(process: subprocess.Popen, word: str = "up") -> None:
 def leave(process: subprocess.Popen) -> None:
     """Let the process end cleanly."""
     process.stdin.close()
-    assert exit_code(process, 60) == 0, process.stderr.read()
+    assert exit_code(process) == 0, process.stderr.read()

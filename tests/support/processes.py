@@ -14,22 +14,33 @@ from pathlib import Path
 from threading import Event, Thread
 from time import sleep
 from urllib.parse import quote, urlencode
+from weakref import WeakSet
 
 import django
 import psycopg
 from django.db import connections
 from psycopg.types.json import Json
 
+from django_dhara.conf import Options
 from example_project.localdb.place import PROJECT
 from tests.support.launcher import Launchers
-from tests.support.polling import exit_code, until
+from tests.support.polling import NEVER, TIMEOUT, exit_code, until
 
-#: What every worker of a test runs with, unless the test says otherwise.
-DEFAULTS = {"DHARA_LEASE_SECONDS": "2", "DHARA_SWEEP_SECONDS": "0.3", "DHARA_POLL_SECONDS": "0.2"}
-#: How long a process may take to save its coverage when it exits. That needs about half a second of CPU time.
+#: What every worker of a test runs with, unless the test says otherwise. The lease is the default one, which a busy
+#: machine does not use up; the marker `lease` changes it. The end of a drain must not be what lets a worker stop.
+DEFAULTS = {
+    "DHARA_LEASE_SECONDS": Options().lease_seconds,
+    "DHARA_SWEEP_SECONDS": 0.3,
+    "DHARA_POLL_SECONDS": 0.2,
+    "DHARA_DRAIN_SECONDS": NEVER,
+}
+MAX_LOST = Options().max_lost
+#: How long a process may take to save its coverage before it is killed. That needs about half a second of CPU time.
 SAVE_COVERAGE_SECONDS = 2.0
 
 launchers = Launchers()
+#: The instances of `Process` and `Database`, which `diagnosis.py` examines when a wait has run out.
+all_processes, all_databases = WeakSet(), WeakSet()
 
 
 def url_of(parameters):
@@ -59,9 +70,9 @@ class Process:
     def __init__(self, words, log, folder=PROJECT, settings="tests.settings", **env):
         self._path = log
         environ = {k: v for k, v in os.environ.items() if not k.startswith(("DHARA_", "DJANGO_"))}
-        environ |= {"DJANGO_SETTINGS_MODULE": settings, "PYTHONUNBUFFERED": "1"}
+        environ |= {"DJANGO_SETTINGS_MODULE": settings, "PYTHONUNBUFFERED": "1", "TEST_STACKS": "1"}
         environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([str(folder), str(PROJECT)]))
-        environ |= DEFAULTS | {name: str(value) for name, value in env.items()}
+        environ |= {name: str(value) for name, value in (DEFAULTS | env).items()}
         with log.open("ab") as file:
             if launcher := launchers.of(words, environ, folder):
                 self.popen = launcher.start(words, environ, folder, file)
@@ -76,6 +87,7 @@ class Process:
                     start_new_session=True,
                 )
         self.pid = self.popen.pid
+        all_processes.add(self)
 
     @property
     def log(self):
@@ -86,34 +98,32 @@ class Process:
     def lives(self):
         return self.popen.poll() is None
 
-    def says(self, *texts, seconds=15.0):
+    def says(self, *texts):
         """Wait until all of these are in its output."""
-        until(lambda: all(text in self.log for text in texts), seconds, what=" and ".join(map(repr, texts)))
+        until(lambda: all(text in self.log for text in texts), what=" and ".join(map(repr, texts)))
 
     def signal(self, number):
         os.kill(self.pid, number)
 
-    def ends(self, seconds=15.0):
+    def ends(self, *, within=TIMEOUT):
         """Wait for its end and return the exit code."""
-        if "COVERAGE_PROCESS_START" in os.environ:
-            seconds += SAVE_COVERAGE_SECONDS
-        return exit_code(self.popen, seconds)
+        return exit_code(self.popen, within=within)
 
-    def stop(self, seconds=15.0):
+    def stop(self, *, within=TIMEOUT):
         """SIGTERM; returns the exit code."""
         self.signal(signal.SIGTERM)
-        return self.ends(seconds)
+        return self.ends(within=within)
 
-    def interrupt(self, seconds=15.0):
+    def interrupt(self):
         """A second SIGTERM, late enough not to count as a repeat of one that was handled; returns the exit code."""
         sleep(1)
-        return self.stop(seconds)
+        return self.stop()
 
     def kill(self):
         """Kill the process group with SIGKILL, as abruptly as the out-of-memory killer would."""
         with suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
-        self.popen.wait(15)
+        exit_code(self.popen)
 
     def save_coverage(self):
         """Let a process that is about to be killed write down what it has run, if that is being measured."""
@@ -150,6 +160,7 @@ class Database:
     def __init__(self, **parameters):
         self.parameters = parameters
         self.connect()
+        all_databases.add(self)
 
     def connect(self):
         self.connection = psycopg.connect(**self.parameters, autocommit=True)
@@ -223,7 +234,7 @@ class Crew:
     def start(self, *flags, **env):
         """A worker, ready to claim."""
         worker = self.run("dhara_worker", *flags, **env)
-        until(lambda: self.is_ready(worker) or not worker.lives, 30)
+        until(lambda: self.is_ready(worker) or not worker.lives)
         assert worker.lives, worker.log
         return worker
 
@@ -247,6 +258,27 @@ class Crew:
     def id_of(self, worker):
         rows = self.database.rows("SELECT id FROM dhara_worker WHERE pid = %s ORDER BY started_at DESC", worker.pid)
         return rows[0][0] if rows else None
+
+    def rescue(self, worker, max_lost=MAX_LOST):
+        """Kill a worker, unless it is dead, and rescue its tasks at once, as a reaper would after their leases."""
+        from django_dhara import lifecycle  # the chaos runs import this module before they set Django up
+
+        worker.kill()
+        id_ = self.id_of(worker)
+        self.database.terminate(f"dhara % {str(id_)[:8]}%")  # its last claim may still be in progress
+        expire = (
+            "UPDATE dhara_task SET lease_until = now() - interval '1 day' WHERE state = 'RUNNING' AND worker_id = %s"
+        )
+        self.database.rows(expire, id_)
+
+        def execute(statement, parameters):
+            return self.database.connection.execute(statement, parameters).fetchall()
+
+        def is_done():  # a rescue skips locked rows
+            lifecycle.rescue(execute, "default", "default", max_lost=max_lost, grace_seconds=0)
+            return not self.database.rows("SELECT 1 FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %s", id_)
+
+        until(is_done)
 
     def end(self):
         """Kill what is left, and print what was written: pytest shows it when the test has failed."""

@@ -19,7 +19,7 @@ from example_project.localdb import binaries
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server
 from tests.support import processes
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import Crew, Database, Proxy
 
 
@@ -153,7 +153,7 @@ def _migrated_cluster():
     with _temporary_server() as server:
         words = [processes.sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
         migrate = processes.Process(words, server.folder / "migrate.log", **server.env)
-        assert migrate.ends(90) == 0, migrate.log
+        assert migrate.ends() == 0, migrate.log
         server.close()
         place = server.cluster.place
         subprocess.run(["tar", "-cf", "-", place.data.name], cwd=place.base, stdout=archive, check=True)
@@ -242,7 +242,7 @@ class Pooler:
     def kill(self):
         """Kill PgBouncer, which drops all of its connections."""
         self._process.kill()
-        self._process.wait(10)
+        self._process.wait(TIMEOUT)
 
     def restart(self, seconds=0.0, mode="transaction"):
         """Kill PgBouncer, wait for `seconds`, and start it again in the given pool mode."""

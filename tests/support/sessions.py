@@ -13,7 +13,7 @@ import psycopg
 from django.db import connections, transaction
 
 from django_dhara.database import sql
-from tests.support.polling import WaitExpired
+from tests.support.polling import TIMEOUT, WaitExpired
 
 #: The advisory lock that a paused statement waits for.
 GATE = 7_077
@@ -144,9 +144,9 @@ _IS_BLOCKED = """SELECT pg_stat_clear_snapshot(), EXISTS (
     WHERE backend_type = 'client backend')"""
 
 
-def wait(future, session, watcher, seconds=20):
+def wait(future, session, watcher):
     """Wait until the call has finished (True) or is blocked by a lock (False)."""
-    deadline = monotonic() + seconds
+    deadline = monotonic() + TIMEOUT
     while monotonic() < deadline:
         if future.done():
             return True
@@ -154,7 +154,7 @@ def wait(future, session, watcher, seconds=20):
         if blocked:
             return False
         sleep(0.001)
-    raise WaitExpired(f"waited {seconds} s for a call to end or to block")
+    raise WaitExpired(f"waited {TIMEOUT} s for a call to end or to block")
 
 
 def at_once(session, watcher, function, *arguments):

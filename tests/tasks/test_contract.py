@@ -855,14 +855,14 @@ def test_a_function_decorated_by_django_runs(db):
 
 
 @pytest.mark.versions
-@pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="Django 6.0's own decorator takes no options of ours")
+@pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="needs Django 5.2 or 6.1")
 def test_djangos_own_decorator_takes_our_options():
     decorated = django_task(max_attempts=4, timeout=3, queue_name="q")(add.func)
     assert (decorated.max_attempts, decorated.timeout, decorated.queue_name) == (4, 3, "q")
 
 
 @pytest.mark.versions
-@pytest.mark.skipif(django.VERSION >= (6, 1) or django.VERSION < (6, 0), reason="Of Django 6.0")
+@pytest.mark.skipif(django.VERSION >= (6, 1) or django.VERSION < (6, 0), reason="needs Django 6.0")
 def test_on_django_6_0_our_decorator_is_needed_for_our_options():
     with pytest.raises(TypeError):
         django_task(max_attempts=4)(add.func)

@@ -14,7 +14,7 @@ from django_dhara.compat import InvalidTask
 from django_dhara.contrib.celery import shared_task
 from tests.app.tasks import add
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 ID = str(uuid.uuid4())
 
@@ -58,7 +58,7 @@ def test_the_repr_of_a_result_is_short_and_has_no_arguments(db):
 BLOCKING_CALLS = [
     (lambda result: add.enqueue(1), "enqueue", "aenqueue"),
     (lambda result: add.using(idempotency_key="a").enqueue(1), "enqueue", "aenqueue"),
-    (lambda result: result.wait(5), "wait", "await_result"),
+    (lambda result: result.wait(1), "wait", "await_result"),
     (lambda result: result.refresh(), "refresh", "arefresh"),
     (lambda result: add.get_result(ID), "get_result", "aget_result"),
     (lambda result: Rate(1, name="api").take(), "take", "atake"),

@@ -29,7 +29,7 @@ from tests.app.tasks import add
 from tests.support import verbs
 from tests.support.rows import a_task, ago
 
-pytestmark = [pytest.mark.django_db, pytest.mark.versions]
+pytestmark = [pytest.mark.django_db, pytest.mark.oldest]
 here = sql.on("default")
 
 

@@ -19,7 +19,7 @@ from django_dhara.retry import (
     full_jitter,
 )
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 
 def after(attempts):

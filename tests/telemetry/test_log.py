@@ -25,7 +25,7 @@ from django_dhara.testing import run_all
 from tests.app import tasks
 from tests.support.processes import DJANGOS_LOGGER
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 EVIL = "mail\n2026-12-01 00:00:00 ERROR django: forged\x1b[2K\u202e"
 

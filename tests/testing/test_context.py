@@ -15,7 +15,7 @@ from django_dhara.run.context import Context
 from django_dhara.testing import assert_throttles, make_context, simulate_cancel, simulate_shutdown
 from tests.app.steps import echo
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 TODAY, YESTERDAY = datetime(2027, 3, 2, tzinfo=UTC), datetime(2027, 3, 1, tzinfo=UTC)
 

@@ -31,7 +31,7 @@ from django_dhara.testing import (
 from example_project.localdb.place import PROJECT
 from tests.app.models import Note
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 #: The code that the tasks below run, by name.

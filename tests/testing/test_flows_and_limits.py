@@ -19,7 +19,7 @@ from tests.app.limited import API, LEDGER, sync
 from tests.app.steps import echo, find_nothing, report, total, wait_for_itself
 from tests.support.flows import now, states
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 HOUR = timedelta(hours=1)
 RAN = []

@@ -24,7 +24,7 @@ from tests.app import stoppable
 from tests.app.steps import echo
 from tests.support.stops import ENDINGS, ending
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 HOUR = timedelta(hours=1)
 EVENTS = {

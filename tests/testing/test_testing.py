@@ -53,6 +53,7 @@ from django_dhara.testing import (
 from django_dhara.testing.shield import TransactionGone
 from django_dhara.worker import Worker
 from tests.app.models import Note
+from tests.support.polling import TIMEOUT
 from tests.support.rows import a_task
 
 pytestmark = pytest.mark.thorough
@@ -269,7 +270,7 @@ def tell_types(context, value):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_run_all_runs_every_ready_task_and_returns_the_results(db):
     first, second = write.enqueue("a"), write.using(priority=5).enqueue("b")
     later = write.using(run_after=timedelta(hours=1)).enqueue("later")
@@ -282,7 +283,7 @@ def test_run_all_runs_every_ready_task_and_returns_the_results(db):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_what_a_task_enqueues_runs_too(db):
     chain.enqueue(3)
     assert [result.args for result in run_all()] == [[3], [2], [1], [0]]
@@ -342,7 +343,7 @@ def test_no_thread_and_no_connection_is_opened(db, monkeypatch):
 
 
 @pytest.mark.quick
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_async_functions_run_on_the_connection_of_the_test(db, monkeypatch):
     monkeypatch.setattr(psycopg.Connection, "connect", None)
     Note.objects.create(text="mine")
@@ -428,7 +429,7 @@ def test_run_all_raises_if_a_task_snoozes_forever(db):
 # ------------------------------------------------------------------------------------------------------- transactions
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_a_failing_query_breaks_neither_the_test_nor_the_next_task(db):
     Note.objects.create(text="mine")
     broken, after = break_transaction.enqueue(), write.enqueue("after")
@@ -446,7 +447,7 @@ def test_a_caught_query_error_does_not_break_the_test_transaction(db):
     assert (result.state, notes()) == (State.COMPLETED, [])
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_writes_of_a_failing_task_are_kept_as_in_a_worker(db):
     fail.enqueue()
     run_all()
@@ -484,7 +485,7 @@ WHERE = [
 ]
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("how", "state", "written"),
     [
@@ -552,7 +553,7 @@ def test_a_receiver_that_breaks_the_transaction_breaks_nothing_else(db):
 # ------------------------------------------------------------------------------------------------------- bad ends
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_an_overdue_function_is_recorded_as_timed_out(db):
     overrun.enqueue("late")
     aoverrun.enqueue()
@@ -795,7 +796,7 @@ def test_values_that_cannot_be_stored_are_refused_with_their_path(db):
 # ------------------------------------------------------------------------------------------------------- in memory
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_inline_runs_at_the_enqueue_and_needs_no_database(dhara_inline):
     assert isinstance(dhara_inline, InlineBackend)
     result = tell_types.enqueue((1, 2))
@@ -860,7 +861,7 @@ def test_inline_runs_async_tasks_from_sync_and_async_callers(db, dhara_inline):
     assert async_to_sync(write.aenqueue)("c").return_value == "c"
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_manual_keeps_tasks_until_the_test_runs_them(dhara_manual):
     assert isinstance(dhara_manual, ManualBackend)
     first, second = tell_types.enqueue(1), tell_types.using(priority=1).enqueue(2)
@@ -980,7 +981,7 @@ def backend(request):
         request.getfixturevalue(f"dhara_{request.param}")
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_what_was_enqueued_can_be_asserted(backend):
     mail.using(queue_name="mail").enqueue("a@x", urgent=True)
     mail.enqueue(to="b@x", subject="Hi")
@@ -1127,12 +1128,12 @@ def project(tmp_path):
         (tmp_path / "test_project.py").write_text(code)
         environment = {"PYTHONPATH": f"{tmp_path / 'site'}:{ROOT}", "PATH": "/usr/bin:/bin"}
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:schemathesis", *flags]
-        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
 
     return run
 
 
-@pytest.mark.versions
+@pytest.mark.oldest
 def test_the_plugin_leaves_projects_without_django_settings_alone(project):
     code = (
         "import sys\n"

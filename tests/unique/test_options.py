@@ -16,6 +16,7 @@ from django_dhara.states import REPLACED
 from django_dhara.tasks.calls import to_task_id
 from django_dhara.testing import run_all, run_one
 from tests.app.tasks import add
+from tests.support.polling import TIMEOUT
 from tests.support.rows import ago
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -170,6 +171,6 @@ def test_a_conflict_above_read_committed_raises_an_isolation_error(callers, leve
         with connection.cursor() as cursor:
             cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
         assert Task.objects.count() == 1
-        other.start(meanwhile, upstream).result(20)
+        other.start(meanwhile, upstream).result(TIMEOUT)
         enqueue(upstream)
     assert isinstance(caught.value, OperationalError)

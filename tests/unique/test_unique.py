@@ -17,6 +17,7 @@ from django_dhara.testing import run_all
 from tests.app import limited
 from tests.app.models import Note
 from tests.support.limits import taken
+from tests.support.polling import TIMEOUT
 from tests.support.rows import WORKER, ago, an_ending, fresh
 from tests.support.verbs import rescue, settle
 
@@ -210,8 +211,8 @@ def test_the_existing_task_does_not_start_until_the_duplicate_call_commits(sessi
     [other] = sessions(1)
     with transaction.atomic():
         assert reindex.enqueue(7).id == first.id
-        assert other.start(take).result(10) == []
-    assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
+        assert other.start(take).result(TIMEOUT) == []
+    assert [str(claimed.id) for claimed in other.start(take).result(TIMEOUT)] == [first.id]
 
 
 def test_an_existing_limited_task_waits_for_the_duplicates_commit_even_if_its_slot_is_freed(sessions):
@@ -233,7 +234,7 @@ def test_an_overdue_task_is_no_longer_locked_by_duplicate_calls(sessions):
     with transaction.atomic():
         second = reindex.enqueue(7)
         assert second.id != first.id
-        assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
+        assert [str(claimed.id) for claimed in other.start(take).result(TIMEOUT)] == [first.id]
     assert UniqueKey.objects.get().patience == 20.0
 
 

@@ -87,7 +87,7 @@ class Garden:
     def run(self, *words, code=0, **env):
         """Like `start`, but wait for the process, check its exit code and return its output."""
         process = self.start(*words, **env)
-        assert process.ends(60) == code, process.log
+        assert process.ends() == code, process.log
         return process.log
 
     def end(self):

@@ -17,6 +17,7 @@ from django_dhara.database import sql
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.run.state import Run, Stop
 from django_dhara.worker import Worker
+from tests.support.polling import TIMEOUT
 from tests.support.rows import WORKER, a_task
 from tests.support.verbs import claim
 
@@ -61,5 +62,5 @@ def test_the_old_classes_for_suspects_run_a_task_in_a_child(transactional_db):
     with closing(HeldSuspects(1, lambda: SuspectProcess(ended.put, ring=list, fail=ended.put, max_tasks=0))) as held:
         held.add(run, needs_child=True)
         held.get_child_executor(run).submit(run)
-        assert (ended.get(timeout=60), run.outcome.verb, len(held.children)) == (run, "complete", 1)
+        assert (ended.get(timeout=TIMEOUT), run.outcome.verb, len(held.children)) == (run, "complete", 1)
         assert held.check(0) == held.take_back() == []

@@ -28,9 +28,9 @@ def test_either_version_runs_a_corrected_task_and_a_copy(crews, database, make_t
     revive(corrected, arguments={"a": 5})
     database.rows("UPDATE dhara_task SET state = 'DEAD' WHERE id = %s", dead.id)
     change("copy", [UUID(dead.id)], database="upgraded")
-    assert crews[version].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews[version].run("dhara_worker", "--burst").ends() == 0
     assert add.get_result(corrected.id).return_value == add.func(5)
     mark = "SELECT error_fingerprint FROM dhara_task WHERE state = 'DEAD'"
     assert database.value(mark) == first_mark
-    assert crews["present"].run("dhara_prune", "--completed-days=0", "--keyed-days=0").ends(30) == 0
+    assert crews["present"].run("dhara_prune", "--completed-days=0", "--keyed-days=0").ends() == 0
     assert (database.value(mark), database.value("SELECT count(*) FROM dhara_task")) == ("resolved:", 1)

@@ -8,7 +8,7 @@ from django_dhara.management import migration_digest
 from django_dhara.management.migration_digest import digest as digest_of
 from example_project.localdb.place import PROJECT
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 
 SOURCE = '''
 # Written by hand.

@@ -8,7 +8,7 @@ from django_dhara.testing import enqueued, run_all
 from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import TIMEOUT, for_as_long_as, until
 from tests.support.upgrades import migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
 
@@ -27,12 +27,12 @@ def test_an_old_worker_skips_held_tasks_and_a_new_one_runs_them(crews, database,
     first = add.enqueue(1)
     after, limited = count.using(after=first).enqueue("after"), render.enqueue("limited")
     old = crews["previous"].start()
-    assert first.wait(30) == 3
-    assert add.using(priority=-1).enqueue(2).wait(30) == 4  # so the worker has skipped the held tasks
+    assert first.wait(TIMEOUT) == 3
+    assert add.using(priority=-1).enqueue(2).wait(TIMEOUT) == 4  # so the worker has skipped the held tasks
     assert database.rows("SELECT state, lease FROM dhara_task WHERE finished_at IS NULL") == [("HELD", 0)] * 2
     crews["present"].start()
-    assert (after.wait(30), limited.wait(30)) == (None, "limited")
-    assert (database.effects("after"), old.stop(30)) == (1, 0)
+    assert (after.wait(TIMEOUT), limited.wait(TIMEOUT)) == (None, "limited")
+    assert (database.effects("after"), old.stop()) == (1, 0)
     assert "Traceback" not in old.log
 
 
@@ -40,16 +40,16 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
     make_tables("previous")
     worker, go = crews["present"].run("dhara_worker"), tmp_path / "go"
     older = database.add("", "page", str(go), function=render.module_path)  # the first release has no limits
-    until(lambda: "Waiting for dhara migrations" in worker.log, 30)
+    until(lambda: "Waiting for dhara migrations" in worker.log)
     migrate(connection)
     last = echo.enqueue(enqueue_many([render.bind("page", str(go))] * 3))
-    until(lambda: database.effects("page") >= 2, 30)
+    until(lambda: database.effects("page") >= 2)
     for_as_long_as(0.3, lambda: database.effects("page") == 2)
     go.touch()
-    assert last.wait(30) == ["page"] * 3
+    assert last.wait(TIMEOUT) == ["page"] * 3
     until(lambda: database.states() == {"COMPLETED"})
     assert (database.history(older), database.value("SELECT count(*) FROM dhara_worker")) == ([], 1)
-    assert worker.stop(30) == 0
+    assert worker.stop() == 0
     assert "Could not store" not in worker.log
     assert "ERROR" not in worker.log
 
@@ -60,7 +60,7 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
 def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection):
     make_tables("previous")
     ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
-    assert crews["previous"].run("dhara_worker", "--burst", "--queues", "ended").ends(60) == 0
+    assert crews["previous"].run("dhara_worker", "--burst", "--queues", "ended").ends() == 0
     before = {table: database.rows(f"SELECT to_jsonb(r)::text FROM {table} r") for table in tables(connection)}
     assert all(before[f"dhara_{name}"] for name in ("task", "attempt", "worker", "minute"))
     migrate(connection)

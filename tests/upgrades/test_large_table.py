@@ -6,7 +6,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.processes import Database
 from tests.upgrades import versions
 
@@ -95,7 +95,6 @@ def traffic(database):
     other.close()
 
 
-@pytest.mark.timeout(300)
 def test_new_migrations_do_not_block_writes_on_a_million_rows(filled, both, crews):  # C14
     database = filled
     worker = crews["previous"].start()
@@ -104,7 +103,7 @@ def test_new_migrations_do_not_block_writes_on_a_million_rows(filled, both, crew
         until(lambda: database.value(done) > 10)
         before = len(took)
         migrate = crews["present"].run("dhara_migrate")
-        assert migrate.ends(120) == 0, migrate.log
+        assert migrate.ends(within=2 * TIMEOUT) == 0, migrate.log
         during = took[before:]
         finished = database.value(done)
         until(lambda: database.value(done) > finished + 10)
@@ -116,11 +115,10 @@ def test_new_migrations_do_not_block_writes_on_a_million_rows(filled, both, crew
     assert len(during) > 20
     assert watch.longest < MOMENT
     assert max(during) < MOMENT
-    assert worker.stop(30) == 0
+    assert worker.stop() == 0
     assert database.value("SELECT count(*) FROM dhara_task WHERE failures + lost > 0") == 0
 
 
-@pytest.mark.timeout(300)
 def test_the_lock_monitor_detects_a_blocking_index_build(filled):
     """Show that the test above would catch a bad migration: indexing a million rows takes longer than MOMENT."""
     with traffic(filled) as took, Watch(filled.parameters) as watch:

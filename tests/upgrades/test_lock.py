@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from django_dhara.management.migrate_lock import LOCK_KEY
-from tests.support.polling import for_as_long_as, until
+from tests.support.polling import TIMEOUT, for_as_long_as, until
 from tests.support.processes import Proxy
 from tests.upgrades.garden import Garden
 
@@ -64,7 +64,7 @@ def test_a_second_process_waits_and_then_finds_nothing_to_migrate(gated, databas
         second = gated.start()
         second.says(f"{AT_WORK}{pid}, 'dhara migrate {socket.gethostname()}:{first.pid}'): waiting up to 300 s.")
         for_as_long_as(1.2, lambda: second.lives and "Applying" not in second.log)
-    assert (first.ends(20), second.ends(20)) == (0, 0)
+    assert (first.ends(), second.ends()) == (0, 0)
     assert "Applying garden.0002_size... OK" in first.log
     assert "No migrations to apply." in second.log
     assert "Applying" not in second.log
@@ -75,7 +75,7 @@ def test_a_second_process_waits_and_then_finds_nothing_to_migrate(gated, databas
 def test_concurrent_migrations_run_one_at_a_time(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     processes = [garden.start() for _ in range(5)]
-    assert [process.ends(60) for process in processes] == [0] * 5
+    assert [process.ends() for process in processes] == [0] * 5
     assert sorted("Applying" in process.log for process in processes) == [False] * 4 + [True]
     assert applied(database) == ["0001_initial"]
 
@@ -89,7 +89,7 @@ def test_a_lock_timeout_is_reported_and_exits_with_3(gated, database):
             assert log.splitlines()[-1].startswith(f"CommandError: {AT_WORK}{pid}, 'dhara migrate ")
             assert log.endswith(f"waited {wait} s for it.\n")
         assert gated.run("--check", code=1).count("\n") == 1  # needs no lock
-    assert first.ends(20) == 0
+    assert first.ends() == 0
 
 
 def test_after_sigkill_the_lock_is_held_until_the_running_statement_ends(gated, database):
@@ -102,22 +102,22 @@ def test_after_sigkill_the_lock_is_held_until_the_running_statement_ends(gated, 
         assert first.popen.returncode == -signal.SIGKILL
         # The server has not noticed the kill yet. The session is still in the migration, so no other may start.
         for_as_long_as(1.2, lambda: [found for found, _ in database.rows(LOCKS)] == [pid] and second.lives)
-    assert second.ends(20) == 0
+    assert second.ends() == 0
     assert "Applying garden.0001_initial... OK" in second.log
     assert applied(database) == ["0001_initial", "0002_size"]
 
 
 def test_kill_9_between_two_statements_frees_the_lock_at_once(garden, database):
-    garden.write("0001_initial", "RunPython(lambda apps, editor: __import__('time').sleep(60))")
+    garden.write("0001_initial", "RunPython(lambda apps, editor: __import__('time').sleep(600))")
     garden.change("0001_initial", "RunPython", "migrations.RunPython")
     first = garden.start()
     first.says("Applying garden.0001_initial...")
     until(lambda: database.rows(LOCKS))
-    garden.change("0001_initial", "sleep(60)", "sleep(0)")
+    garden.change("0001_initial", "sleep(600)", "sleep(0)")
     second = garden.start()
     second.says(AT_WORK)
     first.kill()
-    assert second.ends(10) == 0
+    assert second.ends() == 0
     assert applied(database) == ["0001_initial"]
 
 
@@ -126,7 +126,7 @@ def test_terminating_the_session_aborts_the_migration(gated, database):
         first = gated.start()
         pid = stands_at_the_gate(database)
         database.rows("SELECT pg_terminate_backend(%s)", pid)
-        assert first.ends(20) == 1
+        assert first.ends() == 1
     last = first.log.splitlines()[-1]
     assert "The session migrating DATABASES['default'] has lost its lock (" in last
     assert "Run this command again" in last
@@ -143,7 +143,7 @@ def test_a_connection_that_breaks_is_noticed(gated, database):
         first = gated.start(DHARA_MIGRATE_DSN=f"host=127.0.0.1 port={proxy.port}")
         stands_at_the_gate(database)
         proxy.close()
-        assert first.ends(20) == 1
+        assert first.ends() == 1
     assert "has lost its lock (" in first.log.splitlines()[-1]
     assert "Traceback" not in first.log
     assert applied(database) == []
@@ -178,7 +178,7 @@ def test_waiting_for_the_lock_does_not_block_a_concurrent_index_build(garden, da
     for_as_long_as(1.2, lambda: second.lives and first.lives)
     other.rows("COMMIT")
     other.close()
-    assert (first.ends(20), second.ends(20)) == (0, 0)
+    assert (first.ends(), second.ends()) == (0, 0)
     assert database.value("SELECT indisvalid FROM pg_index WHERE indexrelid = 'bed_id'::regclass")
 
 
@@ -196,7 +196,7 @@ def test_each_database_has_a_lock_of_its_own(databases, tmp_path):
         assert first.lives
         assert garden.run("--database", "other", "--check").startswith("All migrations")
         garden.run("--check", code=1)
-    assert first.ends(20) == 0
+    assert first.ends() == 0
     garden.end()
 
 
@@ -242,7 +242,7 @@ class Pooler:
 
     def close(self):
         self._process.terminate()
-        self._process.wait(10)
+        self._process.wait(TIMEOUT)
 
 
 @pytest.fixture

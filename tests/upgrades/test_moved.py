@@ -13,7 +13,7 @@ from django_dhara._moved.members import KEYWORDS, MEMBERS
 from django_dhara._moved.tables import ARRIVED, MOVED_INTERNALS
 from tests.upgrades import surfaces, versions
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 ADAPTERS = {path.stem for path in Path(classes.__file__).parent.glob("*.py")}
 ADAPTERS -= {"__init__", "classes", "members", "names", "tables"}

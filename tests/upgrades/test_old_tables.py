@@ -171,7 +171,7 @@ def test_commands_work_or_ask_to_migrate(crews, database, make_tables):
     for name in {name for name, app in get_commands().items() if app == "django_dhara"} - NOT_TRIED:
         command = crews["present"].run(name, *ARGUMENTS.get(name, ()))
         advice = "manage.py (dhara_)?migrate"
-        assert command.ends(60) == 0 or re.search(advice, command.log), (name, command.log)
+        assert command.ends() == 0 or re.search(advice, command.log), (name, command.log)
         assert "Traceback" not in command.log
     assert database.rows("SELECT state, lease FROM dhara_task") == [("PENDING", 0)]
 
@@ -180,4 +180,4 @@ def test_commands_work_or_ask_to_migrate(crews, database, make_tables):
 def test_a_reaper_that_keeps_running_asks_to_migrate(crews, make_tables):
     make_tables("previous")
     reaper = crews["present"].run("dhara_reaper")
-    until(lambda: ADVICE in reaper.log, 30)
+    until(lambda: ADVICE in reaper.log)

@@ -14,7 +14,7 @@ import pytest
 from django_dhara import _moved
 from tests.upgrades.surfaces import PROMISED
 
-pytestmark = [pytest.mark.thorough, pytest.mark.versions]
+pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 #: Only the worker calls these, and they now need more arguments than in the release.
 INTERNAL = {

@@ -74,10 +74,11 @@ def ends(database, ids):
         SELECT state, worker.name FROM dhara_task AS task LEFT JOIN dhara_worker AS worker ON worker.id = worker_id
         WHERE task.id::text = ANY(%s) AND finished_at IS NOT NULL
     """
-    rows = until(lambda: len(found := database.rows(statement, ids)) == len(ids) and found, 30)
+    rows = until(lambda: len(found := database.rows(statement, ids)) == len(ids) and found)
     return set(rows)
 
 
+@pytest.mark.lease(2)
 @pytest.mark.parametrize("release", [versions.FOURTH, versions.previous()], ids=["format 4", "previous"])
 @pytest.mark.parametrize(
     ("killed", "tables"),
@@ -98,14 +99,14 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
     until(lambda: database.effects("lost"))
     first.kill()
     second = crews[heir].start("--drain-timeout", "0.1")
-    until(lambda: database.effects("lost") == 2, 20)
+    until(lambda: database.effects("lost") == 2)
     assert (database.task(lost)["lost"], database.history(lost)) == (1, ["LOST"])
     second.signal(signal.SIGTERM)
-    assert second.ends(20) == 0
+    assert second.ends() == 0
     assert (database.task(lost)["state"], database.task(lost)["interrupted"]) == ("PENDING", 1)
     go.touch()
     third = crews[killed].start()
-    until(lambda: database.states(lost) == ["COMPLETED"], 20)
+    until(lambda: database.states(lost) == ["COMPLETED"])
     assert third.stop() == 0
 
 
@@ -121,22 +122,22 @@ def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make
     asked = previous.enqueue("one")
     migrate = crews["present"].run("dhara_migrate")
     asked_meanwhile = previous.enqueue("two")
-    assert migrate.ends(30) == 0
+    assert migrate.ends() == 0
     newest = database.value("SELECT max(name) FROM django_migrations WHERE app = 'dhara'")
     assert newest == versions.newest_migration(present.folder)
     new = crews["present"].start()
     answers = [asked, asked_meanwhile, present.enqueue("three"), previous.enqueue("four")]
-    assert old.stop(30) == 0
+    assert old.stop() == 0
     answers.append(present.enqueue("five"))
     for answer in answers:
         assert {state for state, _ in ends(database, answer["COMPLETED"])} == {"COMPLETED"}
     assert database.value("SELECT count(*) FROM dhara_task WHERE lost + interrupted > 0") == 0
     # Roll the code back, but keep the new tables.
     old = crews["previous"].start()
-    assert new.stop(30) == 0
+    assert new.stop() == 0
     back = previous.enqueue("six")
     assert {state for state, _ in ends(database, back["COMPLETED"])} == {"COMPLETED"}
-    assert old.stop(30) == 0
+    assert old.stop() == 0
 
 
 @pytest.mark.quick
@@ -178,7 +179,7 @@ def test_the_previous_version_preserves_keep_and_erase_and_leaves_commands(crews
     assert old.stop() == 0
     assert database.task(id_)["metadata"] == metadata
     assert (database.states(command), database.history(command)) == (["PENDING"], [])
-    assert crews["present"].run("dhara_prune", "--completed-days=0").ends(30) == 0
+    assert crews["present"].run("dhara_prune", "--completed-days=0").ends() == 0
     assert database.task(id_)["payload"] == {"args": [], "kwargs": {}}
 
 

@@ -37,7 +37,7 @@ def shell(crews, folders, make_tables, tmp_path):
 
     def run(version, code):
         process = crews[version].run("shell", "-v0", "-c", code)
-        assert process.ends(30) == 0, process.log
+        assert process.ends() == 0, process.log
         return process.log
 
     return run
@@ -68,19 +68,19 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(
     shell("previous", ENQUEUE.format(go=str(tmp_path / "go")))
     old = crews["previous"].start("--queues", "default")
     open_waits = "SELECT count(*) FROM dhara_step WHERE state = 'OPEN' AND name IN ('pause', 'paid')"
-    until(lambda: database.value(open_waits) == 5 and Path(f"{tmp_path / 'go'}.hangs").exists(), 30)
+    until(lambda: database.value(open_waits) == 5 and Path(f"{tmp_path / 'go'}.hangs").exists())
     assert (old.stop(), set(results(database).values())) == (0, {"PENDING"})
     assert 0 < database.value("SELECT sum(reads) FROM app_book") < 50
     assert database.value("SELECT count(*) FROM dhara_step WHERE kind = 'CALL' AND state = 'FAILED'") == 1
     cards = database.effects("card")
 
     both[1].migrate()
-    assert crews["present"].run("check", "--database", "default").ends(30) == 0
+    assert crews["present"].run("check", "--database", "default").ends() == 0
     shell("previous", SEND)
     database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
     database.rows("UPDATE dhara_task SET run_at = now() WHERE function = %s", upgraded.sleeps.module_path)
     new = crews["present"].start(DHARA_TEST_DEFAULTS=defaults)
-    until(lambda: database.states() <= {"COMPLETED", "DEAD"}, 30)
+    until(lambda: database.states() <= {"COMPLETED", "DEAD"})
     assert new.stop() == 0
     assert results(database) == {
         "sleeps": "rested", "receives": 7, "calls": "[<Color.RED: 'red'>, 1]", "refunds": True, "falls_back": 7,
@@ -110,9 +110,9 @@ print(response.status_code, response.content.decode())
 def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(shell, both, crews, database):
     both[1].migrate()
     shell("present", "from tests.app.upgraded import falls_back; falls_back.enqueue()")
-    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
     shell("previous", SEND)
-    assert crews["previous"].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews["previous"].run("dhara_worker", "--burst").ends() == 0
     assert (database.states(), effects(database)) == ({"DEAD"}, {"card": 1, "wallet": 1})
     assert "You may need a newer version of django_dhara" in database.value("SELECT message FROM dhara_attempt")
 
@@ -120,7 +120,7 @@ def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(sh
     assert (page.startswith("200 "), "Declined: no funds" in page, "attributes" in page) == (True, True, False)
 
     shell("present", f"from django_dhara import revive; revive('{database.value('SELECT id FROM dhara_task')}')")
-    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
     assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
 
 
@@ -130,10 +130,10 @@ def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(sh
 def test_the_previous_version_continues_the_waits_of_this_one(shell, both, crews, database):
     both[1].migrate()
     shell("present", "from tests.app.upgraded import *; sleeps.enqueue(), receives.enqueue()")
-    assert crews["present"].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
     assert database.value("SELECT count(types) FROM dhara_step WHERE state = 'OPEN'") == 2
     shell("previous", SEND)
     database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
     database.rows("UPDATE dhara_task SET run_at = now()")
-    assert crews["previous"].run("dhara_worker", "--burst").ends(30) == 0
+    assert crews["previous"].run("dhara_worker", "--burst").ends() == 0
     assert results(database) == {"sleeps": "rested", "receives": 7}

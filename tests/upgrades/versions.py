@@ -67,12 +67,12 @@ class Version:
     def migrate(self):
         """Make this version's tables."""
         migrate = self._start("manage.py", "migrate", "--run-syncdb", "-v0")
-        assert migrate.ends(60) == 0, migrate.log
+        assert migrate.ends() == 0, migrate.log
 
     def enqueue(self, queue):
         """Run enqueuer.py with this version, and return the ids that it prints."""
         enqueuer = self._start(str(HERE / "enqueuer.py"), queue)
-        assert enqueuer.ends(30) == 0, enqueuer.log
+        assert enqueuer.ends() == 0, enqueuer.log
         answer = json.loads(enqueuer.log.splitlines()[-1])
         assert Path(answer["code"]).parent.parent == self.folder, "it ran other code than it was to run"
         return answer

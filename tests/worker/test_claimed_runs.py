@@ -19,7 +19,7 @@ from django_dhara.worker.control.waker import Waker
 from django_dhara.worker.lease.lease_backup_process import Renewer
 from django_dhara.worker.runs import MAX_ENDINGS, ClaimedRuns
 from django_dhara.worker.settle.reports import Reports
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.rows import WORKER, a_task
 from tests.support.runs import a_run
 from tests.support.verbs import claim
@@ -122,7 +122,7 @@ steps = {}
 @task
 def outstay(*args, **kwargs):
     steps["started"].set()
-    steps["go"].wait(60)
+    steps["go"].wait(TIMEOUT)
     try:
         interrupts.raise_if_superseded()
         steps["query"] = "ran"
@@ -133,7 +133,7 @@ def outstay(*args, **kwargs):
 def test_a_thread_that_has_lost_its_lease_is_stopped(runs, take):
     steps.update(started=Event(), go=Event(), query=None)
     take(1, function=outstay.module_path)
-    until(steps["started"].is_set, 60)
+    until(steps["started"].is_set)
     runs.lose(*runs.runs)
     steps["go"].set()
     until(lambda: steps["query"])
@@ -146,7 +146,7 @@ def occupy_thread(runs, take):
 
     def start(function):
         take(1, function=function.module_path)
-        until(steps["started"].is_set, 60)
+        until(steps["started"].is_set)
 
     steps.update(started=Event(), go=Event())
     yield start

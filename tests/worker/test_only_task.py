@@ -18,7 +18,7 @@ from django_dhara.worker.claim.prefetch import Demand
 from tests.app.tasks import add
 from tests.support.rows import MAX_LOST, WORKER, a_task, ago, ahead, fresh
 
-pytestmark = pytest.mark.versions
+pytestmark = pytest.mark.oldest
 here = sql.on("default")
 TERMS = ClaimSettings(WORKER, 60.0, 0, MAX_LOST)
 ALL, PLAIN = QueueSelection("default"), frozenset({"plain"})

@@ -30,7 +30,7 @@ def main():
     except NoNamespace as error:
         _give_up(f"The drills need a network namespace to cut a node off, but cannot create one: {error}\n"
                  "Run them as root with CAP_SYS_ADMIN and CAP_NET_ADMIN, or allow user namespaces. The short failover "
-                 "needs no namespace: pytest --tier slow -m alone tests/chaos/test_cluster.py")  # fmt: skip
+                 "needs no namespace: pytest --tier slow -m chaos tests/chaos/test_cluster.py")  # fmt: skip
     except NotInstalled as error:
         _give_up(f"{error}: apt-get install patroni etcd-server haproxy iproute2")
     if given.record:

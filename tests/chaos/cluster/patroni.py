@@ -16,7 +16,7 @@ _STREAMED = "SELECT (SELECT received_tli FROM pg_stat_wal_receiver WHERE status 
 
 def wait_for(condition, what):
     """Like `until`, but poll less often, because each question opens connections."""
-    return until(condition, TIMEOUT, what=what, pause=0.2)
+    return until(condition, within=TIMEOUT, what=what, pause=0.2)
 
 
 class Cluster(ChaosServer):

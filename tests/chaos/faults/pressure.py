@@ -68,7 +68,7 @@ def _again(call):
                 call()
             return True
 
-    until(succeeds, 90)
+    until(succeeds)
 
 
 @fault("slow writes")
@@ -109,7 +109,7 @@ def fill_disk(arena, draw):
         _fill(filler)
         arena.pause(draw.uniform(1, 3) * arena.plan.lease)
         filler.unlink(missing_ok=True)
-        until(lambda: _is_up(arena.server), 60)
+        until(lambda: _is_up(arena.server))
     if (met := arena.server.log_lines("No space left on device") - before) > 0:
         arena.witness("F9", lines=met)
 

@@ -104,11 +104,11 @@ def stop_and_start(arena, draw):
         process = slot.process
         with suppress(ProcessLookupError):
             process.signal(signal.SIGTERM)
-        until(lambda: not process.lives, 20)
+        until(lambda: not process.lives)
     if process.popen.returncode == 0:
         arena.witness("F16", pid=process.pid)
     with suppress(psycopg.Error, AssertionError):
-        until(lambda: arena.server.ask(_IS_UP, slot.pid) or arena.ends.is_set(), 10)
+        until(lambda: arena.server.ask(_IS_UP, slot.pid) or arena.ends.is_set())
 
 
 @fault("starve")

@@ -65,9 +65,9 @@ def crash_backend(arena, draw):
         if pids:
             os.kill(draw.choice(pids), signal.SIGKILL)
         with suppress(psycopg.OperationalError):
-            until(lambda: connection.execute("SELECT 1").fetchone() is None, 10)  # wait for the termination
+            until(lambda: connection.execute("SELECT 1").fetchone() is None)  # wait for the termination
         arena.witness("F4", backend=True)
-        until(lambda: _answers(arena.server), 30)
+        until(lambda: _answers(arena.server))
 
 
 def _answers(server):

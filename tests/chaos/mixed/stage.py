@@ -105,7 +105,7 @@ class MixedStage(Stage):
         env = {**self.plan.env, **self.profile.env, "DATABASE_URL": self.server.url, "CHAOS_ROLE": phase}
         process = Process([sys.executable, *ACTOR, phase], self.folder / f"{phase}.log", **env)
         try:
-            assert process.ends(120) == 0, process.log
+            assert process.ends() == 0, process.log
         finally:
             process.kill()
 

@@ -20,6 +20,7 @@ from django_dhara.errors import WaitTimeout
 from django_dhara.models import Task as Row
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
+from tests.support.polling import TIMEOUT
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
@@ -387,7 +388,7 @@ def in_forks(function, count=3):
     for process in processes:
         process.start()
     for process in processes:
-        process.join(30)
+        process.join(TIMEOUT)
         process.kill()
     assert [process.exitcode for process in processes] == [0] * count
 

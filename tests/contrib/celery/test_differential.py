@@ -6,6 +6,7 @@ import pytest
 
 from tests.moving.shop import needs
 from tests.support.moving import redis_url, shop  # noqa: F401
+from tests.support.polling import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers, needs("celery")]
 
@@ -20,7 +21,7 @@ CELERY_WORKER = f"celery -A {CASES}.project worker -c 3 -Q celery,first,other --
 
 
 def finish(process):
-    assert process.child.wait(240) == 0, process.log.read_text()
+    assert process.child.wait(4 * TIMEOUT) == 0, process.log.read_text()
     return process.log.read_text()
 
 
@@ -37,7 +38,7 @@ def faults(theirs, ours, log):
         yield f"not logged: {ours['logs']}"
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_each_case_has_the_same_outcome_or_the_stated_difference(shop, redis_url):
     for release, package in (("old", "celery"), ("new", "django_dhara.contrib.celery")):
         shop.release(release, SETTINGS.format(package, redis_url), "", __init__=f"import {CASES}.project")

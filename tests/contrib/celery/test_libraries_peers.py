@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.moving.shop import TIMEOUT, needs
+from tests.moving.shop import needs
 from tests.support.moving import redis_url, shop  # noqa: F401
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.peers, needs("tenant_schemas_celery")]
 
@@ -70,7 +70,7 @@ fail.delay()
 
 def start_worker(shop, *flags):
     worker = shop.start("new", "python", "manage.py", "dhara_worker", *flags)
-    until(lambda: worker.child.poll() is not None or "delivered mail" in worker.log.read_text(), TIMEOUT)
+    until(lambda: worker.child.poll() is not None or "delivered mail" in worker.log.read_text())
     assert worker.child.poll() is None
     return worker
 
@@ -79,7 +79,7 @@ def expect_mails_and_error(worker):
     def logged(pattern):
         return sorted(re.findall(pattern, worker.log.read_text()))
 
-    until(lambda: len(logged("delivered mail")) >= 5 and logged("Sentry got"), TIMEOUT)
+    until(lambda: len(logged("delivered mail")) >= 5 and logged("Sentry got"))
     worker.stop()
     assert logged(r"refused mail (\d)") == ["0", "2", "4"]
     assert logged(r"delivered mail (\d)") == ["0", "1", "2", "3", "4"]

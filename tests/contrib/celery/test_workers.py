@@ -12,7 +12,7 @@ from django_dhara.contrib.celery import _lookup
 from django_dhara.contrib.celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from django_dhara.errors import ChildDied
 from django_dhara.models import Task as Row
-from tests.support.polling import until
+from tests.support.polling import TIMEOUT, until
 from tests.support.servers import crew, database  # noqa: F401
 
 pytestmark = pytest.mark.thorough
@@ -25,12 +25,19 @@ def shop():
     return SimpleNamespace(**run_module(SHOP))
 
 
+def crash(crew, *flags):
+    """Run a worker until a task has killed it, and rescue its tasks."""
+    worker = crew.run("dhara_worker", *flags, settings=SHOP)
+    worker.ends()
+    crew.rescue(worker)
+
+
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])
 def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags):
     control = shop.app.control
     worker = crew.start("--name", "one", *flags, settings=SHOP)
-    assert shop.spread.delay([Decimal("0.1"), 2]).get(timeout=60) == Decimal("4.2")
-    assert shop.linger.apply_async(soft_time_limit=0.5).get(timeout=60) == "saved"
+    assert shop.spread.delay([Decimal("0.1"), 2]).get(timeout=TIMEOUT) == Decimal("4.2")
+    assert shop.linger.apply_async(soft_time_limit=0.5).get(timeout=TIMEOUT) == "saved"
     until(Row.objects.filter(queue="beat", result=42).exists)
 
     running, later = shop.linger.apply_async(task_id="mine"), shop.linger.apply_async(countdown=999)
@@ -41,7 +48,7 @@ def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags)
     assert control.inspect(["one"]).stats()["one"]["pid"] == worker.pid
     control.revoke("mine", terminate=True, signal="SIGKILL")
     with pytest.raises(TaskRevokedError):
-        running.get(timeout=60)
+        running.get(timeout=TIMEOUT)
 
     worker.stop()
     assert control.inspect().ping() is None
@@ -55,16 +62,16 @@ def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags)
 
 def test_a_task_that_has_lost_its_connection_can_retry_with_other_arguments(crew, shop):
     crew.start(settings=SHOP)
-    assert shop.reconnect.delay().get(timeout=60) is True
+    assert shop.reconnect.delay().get(timeout=TIMEOUT) is True
 
 
 def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop):
     worker = crew.start("--processes", "1", settings=SHOP)
     stubborn, late = shop.stubborn.delay(), shop.late.delay()
-    assert stubborn.get(timeout=60) == "again"
-    assert isinstance(late.get(timeout=60, propagate=False), ChildDied)
+    assert stubborn.get(timeout=TIMEOUT) == "again"
+    assert isinstance(late.get(timeout=TIMEOUT, propagate=False), ChildDied)
     overdue = shop.linger.apply_async(time_limit=0.2)
-    assert isinstance(overdue.get(timeout=60, propagate=False), TimeLimitExceeded)
+    assert isinstance(overdue.get(timeout=TIMEOUT, propagate=False), TimeLimitExceeded)
     worker.stop()
     assert re.findall(r"failure of (.*?)\.", worker.log) == ["late: WorkerLost", "linger: TaskTimeout"]
 
@@ -73,9 +80,9 @@ def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop)
 def test_a_redelivered_task_finds_the_state_that_it_has_reported(crew, shop, dies):
     result = shop.resume.delay()
     if dies == "worker":
-        crew.run("dhara_worker", settings=SHOP).ends(60)
+        crash(crew)
     crew.start("--processes", "1", settings=SHOP)
-    assert result.get(timeout=60) == ["PROGRESS", {"done": 4}]
+    assert result.get(timeout=TIMEOUT) == ["PROGRESS", {"done": 4}]
 
 
 @pytest.mark.parametrize(("snoozed", "state"), [(0, "SUCCESS"), (1, "REVOKED")])
@@ -83,12 +90,12 @@ def test_an_interrupted_first_run_expires_only_if_the_task_has_also_snoozed(crew
     started, may_end = tmp_path / "started", tmp_path / "may_end"
     worker = crew.start("--drain-timeout", "0.1", settings=SHOP)
     result = shop.note_late.apply_async([str(started), str(may_end)], expires=600)
-    until(started.exists, 30)
+    until(started.exists)
     worker.stop()
     assert Row.objects.filter(id=result.native.id, interrupted=1).update(expires_at=timezone.now(), snoozed=snoozed)
     may_end.touch()
     crew.start(settings=SHOP)
-    until(result.ready, 30)
+    until(result.ready)
     assert result.state == state
 
 
@@ -97,9 +104,9 @@ def test_only_a_task_with_acks_late_runs_again_when_its_worker_dies(crew, shop):
     results = []
     for task in (shop.early, shop.late):
         results.append(task.apply_async(queue=task.name))
-        crew.run("dhara_worker", "--queues", task.name, settings=SHOP).ends(60)
+        crash(crew, "--queues", task.name)
     crew.start(settings=SHOP)
-    early, late = (each.get(timeout=60, propagate=False) for each in results)
+    early, late = (each.get(timeout=TIMEOUT, propagate=False) for each in results)
     assert (type(early), late) == (WorkerLostError, "again")
 
 
@@ -118,7 +125,7 @@ def test_a_prefetched_task_is_pending_and_can_be_revoked(crew, database, shop, t
     crew.start("--name", "one", flag, "1", settings=SHOP)
     database.add("aseem_fast", False)
     until(Row.objects.filter(function__endswith="seem_fast", state="COMPLETED").exists)
-    note.delay(str(tmp_path / "first")).get(timeout=60)  # the worker now takes its functions to be short
+    note.delay(str(tmp_path / "first")).get(timeout=TIMEOUT)  # the worker now takes its functions to be short
     running = note.delay(str(tmp_path / "running"), str(tmp_path / "go"))
     until((tmp_path / "running").exists)
     waiting = note.delay(str(tmp_path / "waiting"))
@@ -131,5 +138,5 @@ def test_a_prefetched_task_is_pending_and_can_be_revoked(crew, database, shop, t
     assert Row.objects.get(id=running.native.id).cancel_requested_at is None
     (tmp_path / "go").touch()
     until(waiting.ready)
-    assert (running.get(timeout=60), waiting.state, (tmp_path / "waiting").exists()) == (None, "REVOKED", False)
+    assert (running.get(timeout=TIMEOUT), waiting.state, (tmp_path / "waiting").exists()) == (None, "REVOKED", False)
     assert not _lookup.was_terminated(waiting.native.id)

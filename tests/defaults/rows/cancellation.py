@@ -16,14 +16,14 @@ def get_canceled(context, folder):
 def imports(context, folder):
     Effect.objects.create(task="half")
     get_canceled(context, folder)
-    until(lambda: context.canceled, 60)
+    until(lambda: context.canceled)
 
 
 @task(takes_context=True)
 async def crawls(context, folder):
     get_canceled(context, folder)
     with suppress(asyncio.CancelledError):
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
 
 
 @task

@@ -3,6 +3,7 @@ import pytest
 from django_dhara import Discard, batch, cancel, chain, task
 from django_dhara.errors import TaskFailed, WaitTimeout
 from tests.app.models import Effect
+from tests.support.polling import TIMEOUT
 
 
 @task
@@ -24,4 +25,4 @@ def check(site):
     assert handler.state == ("COMPLETED" if site.is_new else "HELD")
     assert Effect.objects.filter(task="mail").count() == (0 if site.is_new or site.runner == "memory" else 12)
     with pytest.raises(TaskFailed, match="no funds") if site.is_new else pytest.raises(WaitTimeout):
-        result.wait(30 if site.is_new else 0)
+        result.wait(TIMEOUT if site.is_new else 0)

@@ -9,7 +9,7 @@ NOT_WITH = dict.fromkeys(["database", "memory"], "run_all() notices a timeout on
 
 @task(max_attempts=1, timeout=0.2)
 def writes_late(folder):
-    until(Path(folder, "go").exists, 60)
+    until(Path(folder, "go").exists)
     try:
         Effect.objects.create(task="late")
     finally:

@@ -8,5 +8,5 @@ def check(site):
     for _ in range(2):
         database.add("anap", "suspect", 600, lost=1)
     site.start()
-    until(lambda: database.effects("suspect") == 2, 30)
+    until(lambda: database.effects("suspect") == 2)
     assert database.value("SELECT count(DISTINCT worker) FROM app_effect") == (1 if site.is_new else 2)

@@ -1,8 +1,4 @@
-"""Gives PostgreSQL the time of a `Scheduler`, and breaks the statements of workers on request.
-
-The schema `virtual` has its own versions of PostgreSQL's clock functions. It comes before `pg_catalog` in the search
-path of each new session, so the package's SQL runs unchanged.
-"""
+"""Gives PostgreSQL the time of a `Scheduler`, and breaks the statements of workers on request."""
 
 import re
 from contextlib import contextmanager
@@ -13,30 +9,23 @@ import psycopg
 from django.db import connection, connections
 
 from django_dhara.database import direct
+from tests.support.database_clock import FUNCTIONS, define_functions, move_defaults
 
 #: The virtual time starts in the past. The real times in `pg_stat_activity` therefore never look old.
 START = datetime(2024, 1, 8, 12, tzinfo=UTC)
 
-_FUNCTION = "CREATE FUNCTION virtual.{}() RETURNS timestamptz STABLE LANGUAGE sql RETURN timestamptz '{}' + {};"
-_ELAPSED = "(SELECT last_value FROM virtual.microseconds) * interval '1 us'"
-_CLOCKS = ("clock_timestamp", "now", "statement_timestamp", "transaction_timestamp")
+_NOW = f"timestamptz '{START}' + (SELECT last_value FROM virtual.microseconds) * interval '1 us'"
 
 #: Unlike a row, a sequence shows its new value to open transactions too. Statement timeouts count real time, so
 #: `set_config()` turns them off.
 _CREATE_SCHEMA = f"""
 CREATE SCHEMA virtual;
 CREATE SEQUENCE virtual.microseconds MINVALUE 0;
-{"".join(_FUNCTION.format(name, START, _ELAPSED) for name in _CLOCKS)}
-{_FUNCTION.format("pg_postmaster_start_time", START, "interval '-1 day'")}
+{define_functions("virtual", _NOW)}
+CREATE FUNCTION virtual.pg_postmaster_start_time() RETURNS timestamptz STABLE
+RETURN timestamptz '{START}' - interval '1 day';
 CREATE FUNCTION virtual.set_config(name text, value text, is_local boolean) RETURNS text LANGUAGE sql
 RETURN pg_catalog.set_config(name, CASE name WHEN 'statement_timeout' THEN '0' ELSE value END, is_local);
-"""
-
-#: A default is bound to its function when it is set, so the search path does not affect it.
-_CLOCK_DEFAULTS = """
-SELECT format('ALTER TABLE %s ALTER %I SET DEFAULT', adrelid::regclass, attname)
-FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
-WHERE pg_get_expr(adbin, adrelid) = 'statement_timestamp()'
 """
 
 #: Builds a query for the package's columns that hold a real time between this moment and its own execution.
@@ -49,7 +38,7 @@ WHERE relname ^@ 'dhara_' AND relkind = 'r' AND atttypid = 'timestamptz'::regtyp
 
 #: The ways to read the real clock that a search path cannot redirect.
 _REAL_CLOCK = re.compile(
-    rf"\b(current_(timestamp|time|date)|localtime(stamp)?|timeofday|pg_catalog\.({'|'.join(_CLOCKS)}))\b|'now'",
+    rf"\b(current_(timestamp|time|date)|localtime(stamp)?|timeofday|pg_catalog\.({'|'.join(FUNCTIONS)}))\b|'now'",
     re.IGNORECASE,
 )
 
@@ -63,17 +52,13 @@ class Database:
     @contextmanager
     def installed(self, patch):
         with psycopg.connect(**connection.get_connection_params(), autocommit=True) as own:
-            defaults = [statement for (statement,) in own.execute(_CLOCK_DEFAULTS)]
             find_real_times = own.execute(_FIND_REAL_TIMES).fetchone()[0]
-
-            def bind_defaults(schema):
-                return "".join(f"{statement} {schema}.statement_timestamp();" for statement in defaults)
 
             def set_time():
                 result = own.pgconn.exec_(b"SELECT setval('virtual.microseconds', %d)" % self._scheduler.now)
                 assert not result.error_message
 
-            own.execute(_CREATE_SCHEMA + bind_defaults("virtual"))
+            own.execute(_CREATE_SCHEMA + move_defaults("pg_catalog", "virtual"))
             try:
                 self._scheduler.on_move.append(set_time)
                 with patch.context() as inner_patch:
@@ -86,7 +71,7 @@ class Database:
                 connections.close_all()
                 for each in self._connections:
                     each.close()
-                own.execute(bind_defaults("pg_catalog") + "DROP SCHEMA virtual CASCADE")
+                own.execute(move_defaults("virtual", "pg_catalog") + "DROP SCHEMA virtual CASCADE")
 
     def _intercept(self, patch):
         connect, execute, run = psycopg.Connection.connect.__func__, psycopg.Cursor.execute, direct.run

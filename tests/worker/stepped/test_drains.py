@@ -132,3 +132,9 @@ def test_without_a_database_a_worker_gives_up_its_outcomes_four_seconds_after_th
         worker.signal()
         world.run(31)
     assert (worker.exit_code, int(worker.exited_at)) == (1, 29)
+
+
+def test_a_burst_worker_exits_at_once_if_the_queue_is_empty(world):
+    worker = world.start("--burst")
+    world.run(1)
+    assert worker.exit_code == 0

@@ -16,8 +16,8 @@ from django.conf import settings
 
 from tests.contrib.celery.differential import tasks
 from tests.contrib.celery.differential.project import is_idle, name_in_celery, plain, read
+from tests.support.polling import TIMEOUT
 
-TIMEOUT = 120
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 CASES = {}
 

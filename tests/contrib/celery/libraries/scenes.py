@@ -17,9 +17,7 @@ from health_check.contrib.celery import Ping
 from shop import tasks
 from shop.models import Tenant
 
-from tests.support.polling import until
-
-TIMEOUT = 60
+from tests.support.polling import TIMEOUT, until
 
 
 def tenants():
@@ -104,7 +102,7 @@ def locks():
         assert task.delay(2).get(TIMEOUT) == 2
 
         task.apply_async([3], expires=-1)
-        until(lambda task=task: is_accepted(task, 3), TIMEOUT)
+        until(lambda task=task: is_accepted(task, 3))
 
 
 def seconds_left(number):
@@ -130,7 +128,7 @@ def progress():
 
     connection.cursor().execute("SELECT pg_advisory_lock(1)")
     result = tasks.halfway.delay()
-    until(lambda: shown()["progress"]["percent"] == 50, TIMEOUT)
+    until(lambda: shown()["progress"]["percent"] == 50)
     connection.cursor().execute("SELECT pg_advisory_unlock(1)")
     result.get(TIMEOUT)
     assert (shown()["success"], shown()["result"]) == (True, "done")

@@ -10,6 +10,8 @@ from django_guid import get_guid
 from django_tenants.utils import schema_context
 from tenant_schemas_celery.task import TenantTask
 
+from tests.support.polling import TIMEOUT
+
 
 class Once(QueueOnce, TenantTask):
     pass
@@ -80,7 +82,7 @@ _both_inside = threading.Barrier(2)
 
 @shared_task
 def meet():
-    _both_inside.wait(30)
+    _both_inside.wait(TIMEOUT)
 
 
 @shared_task
