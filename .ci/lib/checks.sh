@@ -18,7 +18,7 @@ stage_checks() {
   if command -v micromamba >/dev/null; then
     step "workflows" lint_workflows
   else
-    not_run+=("actionlint: micromamba is not installed")
+    cannot_run "actionlint: micromamba is not installed"
   fi
 }
 

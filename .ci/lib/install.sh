@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Finds or installs Python, the project, its tools, and the programs that some tests need.
 
-# Debian packages. If one is missing, the tests that need it are skipped.
-PROGRAMS="chromium-headless-shell etcd-server faketime haproxy patroni pgbouncer prometheus redis-server"
+# Debian packages. If one is missing, the tests that need it fail.
+PROGRAMS="chromium-headless-shell etcd-server faketime haproxy iproute2 patroni pgbouncer postgresql prometheus redis-server"
 
 python_of() { command -v "python3.$1"; }
 
@@ -36,10 +36,6 @@ programs() {
   if [[ $(id -u) == 0 ]] && command -v apt-get >/dev/null; then
     step "install programs" install_programs
   fi
-  local program
-  for program in $PROGRAMS; do
-    command -v "${program/etcd-server/etcd}" /usr/sbin/"$program" >/dev/null || not_run+=("tests that need $program: it is not installed")
-  done
 }
 
 install_programs() {

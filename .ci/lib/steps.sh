@@ -1,25 +1,38 @@
 # shellcheck shell=bash
 # Runs the steps of CI, records their results, and prints the report at the end.
 
-STEP_MINUTES=55
-names=() results=() seconds=() not_run=() expired=() failures=() passed=0 failed=0 skipped=0
+# The steps of a stage share this limit.
+STAGE_MINUTES=45
+names=() results=() seconds=() stage_times=() not_run=() failures=() passed=0 failed=0 skipped=0
+# How often a step has failed or could not run.
+problems=0
+
+start_stage() { stage_began=$SECONDS; }
+
+# end_stage STAGE
+end_stage() {
+  stage_times+=("$1 $((SECONDS - stage_began)) s")
+  unset stage_began
+}
 
 # step NAME COMMAND...
 # Run the command, show its output, and record its result.
 step() {
   local name=$1 log=$work/log began=$SECONDS code
+  local limit=$((STAGE_MINUTES * 60 - (SECONDS - ${stage_began:-SECONDS})))
   shift
   declare -F "$1" >/dev/null && set -- bash -c '"$@"' "$name" "$@"
   printf '\n=== %s\n' "$name"
-  timeout --kill-after=30 "${STEP_MINUTES}m" "$@" </dev/null 2>&1 | tee "$log"
+  timeout --kill-after=30 $((limit > 0 ? limit : 1)) "$@" </dev/null 2>&1 | tee "$log"
   code=$?
+  ((code)) && problems=$((problems + 1))
+  ((code == 124)) && echo "The stage has used up its $STAGE_MINUTES minutes."
   local summary
   while read -r summary; do
     passed=$((passed + $(counted passed "$summary")))
     failed=$((failed + $(counted failed "$summary") + $(counted 'errors?' "$summary")))
     skipped=$((skipped + $(counted skipped "$summary")))
   done < <(grep -E '^=* ?[0-9]+ (passed|failed|skipped|deselected|errors?)\b.* in [0-9.]+s' "$log")
-  mapfile -t -O "${#expired[@]}" expired < <(sed -n "s|^EXPIRED |$name: |p" "$log")
   # For each failed test, keep its heading and the first lines of its error.
   ((code)) && mapfile -t -O "${#failures[@]}" failures < <(awk '/^_+ .* _+$/ { n = 0; print } /^E / && n++ < 4' "$log" | cut -c 1-200)
   names+=("$name") results+=("$code") seconds+=($((SECONDS - began)))
@@ -35,14 +48,15 @@ has() {
     step "install ${1/_/ }" "install_$1"
     installed[$1]=$?
   fi
+  ((installed[$1])) && problems=$((problems + 1))
   return "${installed[$1]}"
 }
 
 # cannot_run TEXT
-# Record that this machine lacks something that a whole stage needs. That is a failure if you have asked for the stage by name.
+# Fail, because this machine lacks something that the stage needs.
 cannot_run() {
   not_run+=("$1")
-  if ((stages_are_named)); then step "$1" false; fi
+  step "$1" false
 }
 
 # is_one_of WORD WORD...
@@ -65,8 +79,9 @@ report() {
   done
   printf '%d of %d steps failed, %d s\n' "$bad" "${#names[@]}" "$SECONDS"
   ((${#failures[@]})) && printf '\n=== FAILED TESTS\n' && printf '%s\n' "${failures[@]:0:40}"
-  printf '\n=== WAITS THAT RAN OUT\n'
-  ((${#expired[@]})) && printf '%s\n' "${expired[@]}" || echo "none"
+  printf '\n=== Stages\n'
+  printf '%s\n' "${stage_times[@]}"
+  ((${#passed_earlier[@]})) && echo "passed earlier with the same files: ${passed_earlier[*]}"
   printf '\n=== NOT RUN\n'
   ((${#not_run[@]})) && printf '%s\n' "${not_run[@]}" || echo "nothing"
   # These counts include only tests. If another step has failed, such as the linter, the exit code shows that.

@@ -9,22 +9,33 @@ stage_quick() {
 stage_thorough() {
   has tools
   has deploy_tools
-  run_tier thorough quick,thorough
+  parallel_tests thorough
 }
+
+stage_deadlines() { serial_tests "deadlines" --tier quick,thorough -m deadline; }
 
 stage_slow() {
   has tools
   has deploy_tools
-  run_tier slow slow
+  parallel_tests slow
+  serial_tests "slow tests, alone" --tier slow -m "alone or deadline"
   browser_tests slow
 }
 
-# run_tier TIER TIERS
-# Run one tier in parallel, and then the tests of TIERS that are marked `alone`, which plain `pytest` leaves out.
-run_tier() {
-  step "$1 tests" measured .venv/bin/pytest -q -rfEs -n 4 --durations=10 --tier "$1"
-  step "$1 tests, alone" .venv/bin/pytest -q -rfEs -n 0 --tier "$2" -m alone
-}
+stage_chaos() { serial_tests "chaos: the mixed profile" --tier quick,thorough -m chaos tests/chaos; }
+
+stage_chaos_profiles() { serial_tests "chaos: other profiles" --tier slow -m chaos -k "not planted" tests/chaos; }
+
+stage_chaos_plants() { serial_tests "chaos: planted bugs" --tier slow -m chaos -k "planted and not mixed" tests/chaos; }
+
+stage_chaos_mixed_plants() { serial_tests "chaos: planted bugs, mixed" --tier slow -m chaos -k "planted and mixed" tests/chaos; }
+
+# parallel_tests TIER
+parallel_tests() { step "$1 tests" measured .venv/bin/pytest -q -rfEs -n 4 --durations=10 --tier "$1"; }
+
+# serial_tests NAME ARGUMENT...
+# Run one test at a time, and without coverage, so that nothing else slows it down.
+serial_tests() { step "$1" .venv/bin/pytest -q -rfEs -n 0 --durations=5 "${@:2}"; }
 
 stage_browser() { browser_tests quick,thorough; }
 

@@ -8,6 +8,10 @@ on:
         description: Empty, or --all.
         type: string
         default: ""
+      chaos_seed:
+        description: Empty for the fixed seed, or random.
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -37,11 +41,12 @@ jobs:
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    # .ci/run installs Debian's packages, which it can only do as root. Some tests need an init process to reap children.
+    timeout-minutes: 60
+    # .ci/run installs Debian's packages, which it can only do as root. Some tests need an init process to reap children,
+    # and others create namespaces.
     container:
       image: python:3.14-bookworm
-      options: --init --shm-size 2g
+      options: --init --privileged --shm-size 2g
     steps:
       - uses: actions/checkout@v5
         with:
@@ -55,3 +60,4 @@ jobs:
       - run: bash .ci/run "$STAGE"
         env:
           STAGE: ${{ matrix.stage }}
+          CHAOS_SEED: ${{ inputs.chaos_seed }}

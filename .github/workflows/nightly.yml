@@ -13,3 +13,4 @@ jobs:
     uses: ./.github/workflows/ci.yml
     with:
       arguments: --all
+      chaos_seed: random

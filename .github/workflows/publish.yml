@@ -1,4 +1,4 @@
-# Publishes a tag such as v1.1.0 to PyPI. "Release" in CONTRIBUTING.md explains how to set up trusted publishing.
+# Publishes a tag such as v1.1.0 to PyPI. "Release" in MAINTAINING.md explains how to set up trusted publishing.
 name: Publish
 
 on:
