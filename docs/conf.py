@@ -14,7 +14,8 @@ import django_dhara
 DOCS = Path(__file__).resolve().parent
 #: Pages whose text is a file at the top of the repository.
 INCLUDED = {
-    name: DOCS.parent / f"{name.upper()}.md" for name in ("architecture", "contributing", "changelog", "security")
+    name: DOCS.parent / f"{name.upper()}.md"
+    for name in ("architecture", "contributing", "maintaining", "changelog", "security")
 }
 LINK = re.compile(r"(?<!!)\[([^]]+)\]\((?!\w+:)([^)#\s]+)(#[^)]*)?\)")
 

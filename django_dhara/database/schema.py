@@ -13,7 +13,7 @@ from django_dhara.database.sql import Execute, migration_files
 
 #: The newest migration that this version needs. It is never newer than the last one of the previous release.
 #: This lets a deploy start the new code either before or after it applies the new migrations. See the "Release" section
-#: of CONTRIBUTING.md.
+#: of MAINTAINING.md.
 REQUIRED_MIGRATION = "0022_enqueue_permission"
 #: Only new databases run this migration. Django then records the migrations that it replaces, too.
 SQUASHED_MIGRATION = "0000_squashed_0024"
