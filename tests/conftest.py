@@ -115,9 +115,13 @@ def _some_processes_are_not_measured(request, monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def _lease_of_workers(request, monkeypatch):
+def lease_seconds(request, monkeypatch):
+    """The lease of the test's workers, which the marker `lease` changes."""
     if marker := request.node.get_closest_marker("lease"):
-        monkeypatch.setitem(processes.DEFAULTS, "DHARA_LEASE_SECONDS", *marker.args)
+        values = [*marker.args, *marker.kwargs.values()]
+        assert len(values) == 1, "The marker needs the seconds, as in `@pytest.mark.lease(2)`."
+        monkeypatch.setitem(processes.DEFAULTS, "DHARA_LEASE_SECONDS", *values)
+    return processes.DEFAULTS["DHARA_LEASE_SECONDS"]
 
 
 @pytest.fixture

@@ -76,7 +76,7 @@ REPORT = f"""
 from django.db import connection
 from django_dhara.models import Attempt, Task
 from tests.support.processes import until
-until(lambda: not Task.objects.filter(finished_at=None).exists(), 60)
+until(lambda: not Task.objects.filter(finished_at=None).exists())
 for schema in {SCHEMAS}:
     cursor = connection.cursor()
     cursor.execute(f"SELECT caller, kind, count(*) FROM {{schema}}.notes GROUP BY 1, 2 ORDER BY 1, 2")

@@ -93,9 +93,13 @@ def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(cre
 def test_other_tasks_survive_twelve_worker_crashes_in_a_row(crew, database):  # D01
     """Each killer is a new task, so it is not yet a suspect when it first runs."""
     neighbours = [database.add("nap", f"neighbour {n}", 3.0, max_attempts=2) for n in range(7)]
+    worker = crew.start(DHARA_BACKOFF_BASE_SECONDS=0.1)
     for number in range(12):
         killer = database.add("die", f"killer {number}", max_attempts=2)
-        supervise(crew, database, killer, DHARA_BACKOFF_BASE_SECONDS=0.1)
+        assert worker.ends() == -signal.SIGKILL
+        crew.rescue(worker)
+        worker = crew.start(DHARA_BACKOFF_BASE_SECONDS=0.1)
+        until(lambda killer=killer: database.states(killer) == ["DEAD"])
     until(lambda: set(database.states(*neighbours)) == {"COMPLETED"})
 
 

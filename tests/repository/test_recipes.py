@@ -464,7 +464,7 @@ from pathlib import Path
 from tests.support.polling import until
 def stream(question):
     yield "Why "
-    until(Path(__file__).with_name("go-on").exists, 60)
+    until(Path(__file__).with_name("go-on").exists)
     yield "not?"
 """
 

@@ -45,7 +45,7 @@ def test_a_wait_that_runs_out_fails_at_once_and_shows_the_tasks_the_stacks_and_t
     done = run(HANGS, "-p", "pytest_django.plugin", "--show-capture=no")
     assert (done.returncode, (tmp_path / "tries").read_text()) == (1, "x"), done.stdout
     assert "waited 0.1 s for a miracle" in done.stdout
-    assert "function=tests.app.tasks.hold_interpreter state=RUNNING lease=1" in done.stdout
+    assert "function=tests.app.tasks.hold_interpreter queue=default state=RUNNING lease=1" in done.stdout
     assert "django_dhara/worker/loop.py" in done.stdout
     assert " in hold_interpreter\n" in done.stdout, "a child that holds the GIL shows its stack too"
     assert f"15 minutes, on {os.cpu_count()} cores" in done.stdout

@@ -35,6 +35,12 @@ def own_worker():
     )
 
 
+def is_lease_backup(pid):
+    with suppress(OSError):
+        return b"lease_backup_process" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    return False
+
+
 def _is_preloader(pid):
     with suppress(OSError):  # it has just ended
         return Path(f"/proc/{pid}/comm").read_text().strip() == "dhara-preloader"

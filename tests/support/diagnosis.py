@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import traceback
+from collections import defaultdict
 from contextlib import suppress
 
 import psycopg
@@ -17,17 +18,17 @@ from django.db import connections
 
 from django_dhara.errors import WaitTimeout
 from tests.support import processes
-from tests.support.children import descendants_of
+from tests.support.children import descendants_of, is_lease_backup
 from tests.support.polling import WaitExpired, until
 
 _QUERIES = {
     "states": "SELECT state, count(*) FROM dhara_task GROUP BY state ORDER BY state",
     "tasks, the completed ones last": """
-        SELECT id, function, state, lease, failures, lost, interrupted, error_class, worker_id,
+        SELECT id, function, queue, state, lease, failures, lost, interrupted, error_class, worker_id,
                (run_at - now())::text AS due_in, (lease_until - now())::text AS lease_left
         FROM dhara_task ORDER BY state = 'COMPLETED', id LIMIT 20""",
     "workers": """
-        SELECT id, pid, (now() - heartbeat_at)::text AS silent_for, draining_at, stopped_at
+        SELECT id, pid, queues, (now() - heartbeat_at)::text AS silent_for, draining_at, stopped_at
         FROM dhara_worker ORDER BY started_at DESC LIMIT 20""",
     "sessions": """
         SELECT pid, application_name, state, wait_event, pg_blocking_pids(pid) AS blocked_by,
@@ -91,8 +92,10 @@ def _stacks():
     for process in processes.all_processes:
         if process.lives:
             for pid in process.pid, *descendants_of(process.pid):
-                yield f"process {pid}, of {' '.join(map(str, process.popen.args[1:]))}:"
-                yield _stacks_of(pid, process)
+                origin = "" if pid == process.pid else "started by "
+                if not is_lease_backup(pid):  # it does not load the settings
+                    yield f"process {pid}, {origin}{' '.join(map(str, process.popen.args[1:]))}:"
+                    yield _stacks_of(pid, process)
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     for ident, frame in sys._current_frames().items():
         if ident != threading.get_ident():
@@ -111,5 +114,14 @@ def _stacks_of(pid, process):
     with suppress(ProcessLookupError, WaitExpired):
         os.kill(pid, signal.SIGWINCH)
         until(is_complete, within=2, pause=0.1)
-        return seen[-1]
+        return _without_repeats(seen[-1])
     return "  no answer: it is frozen, has no stderr, or does not use the tests' settings"
+
+
+def _without_repeats(dump):
+    """Show each distinct stack once, below the names of its threads. Most of a worker's threads are idle."""
+    threads = defaultdict(list)
+    for block in dump.strip().split("\n\n"):
+        name, _, stack = block.partition("\n")
+        threads[stack].append(name)
+    return "\n\n".join("\n".join([*names, stack]) for stack, names in threads.items())

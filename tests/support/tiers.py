@@ -55,7 +55,9 @@ def pytest_testnodedown(node):
     node.config.stash[_LEFT_OUT] |= getattr(node, "workeroutput", {}).get("left_out", {})
 
 
-def pytest_terminal_summary(terminalreporter, config):
+def pytest_terminal_summary(terminalreporter, config, exitstatus):
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and config.getoption("markexpr"):
+        terminalreporter.write_line(f"No test matches -m '{config.getoption('markexpr')}'. Use -m to choose others.")
     left_out = config.stash[_LEFT_OUT]
     if left_out and not config.getoption("tier"):
         counts = " and ".join(f"{left_out[tier]} {tier}" for tier in TIERS if tier in left_out)

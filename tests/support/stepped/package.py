@@ -19,8 +19,11 @@ from django_dhara.telemetry import log_lines, log_receivers
 from django_dhara.worker.claim.suspects import Suspects
 from django_dhara.worker.control import waker
 from django_dhara.worker.lease.lease_backup import LeaseBackup
+from tests.support import polling
 from tests.support.stepped.scheduler import Thread
 
+#: The package, and the tasks of the tests.
+CONTROLLED = ("django_dhara.", "tests.app.")
 #: The clocks that the package does not use so far. `time_machine` controls the wall clock, such as `time.time()`.
 UNCONTROLLED = ("monotonic_ns", "perf_counter", "perf_counter_ns", "process_time_ns", "thread_time", "thread_time_ns")
 
@@ -30,6 +33,7 @@ def take_over(patch, scheduler):
     _replace_imports(patch, _build_replacements(scheduler))
     _replace_remembered_times(patch, scheduler)
     _replace_operating_system(patch, scheduler)
+    _replace_other_sleeps(patch, scheduler)
 
 
 def _build_replacements(scheduler):
@@ -65,11 +69,11 @@ def _replace_imports(patch, replacements):
 
     def import_and_replace(loader, module, execute=SourceFileLoader.exec_module):
         execute(loader, module)
-        if module.__name__.startswith("django_dhara."):
+        if module.__name__.startswith(CONTROLLED):
             replace_in(module)
 
     for name, module in list(sys.modules.items()):
-        if name.startswith("django_dhara."):
+        if name.startswith(CONTROLLED):
             replace_in(module)
     patch.setattr(SourceFileLoader, "exec_module", import_and_replace)
 
@@ -113,6 +117,16 @@ def _replace_operating_system(patch, scheduler):
     patch.setattr(LeaseBackup, "start", lambda self: None)
     patch.setattr(Suspects, "isolate", lambda self, run: False)  # a rescued task runs on a thread, not in a child
     patch.setattr(AsyncExecutor, "submit", lambda *_: scheduler.refuse("An `async def` function needs real time."))
+
+
+def _replace_other_sleeps(patch, scheduler):
+    """A real sleep would take no virtual time, so a test could pass although nothing has happened."""
+
+    def sleep(seconds, really_sleep=time.sleep):
+        scheduler.sleep(seconds) if scheduler.process else really_sleep(seconds)
+
+    patch.setattr(time, "sleep", sleep)
+    patch.setattr(polling, "sleep", lambda _: scheduler.refuse("This waits in real time. Use world.run_until()."))
 
 
 class ChangedModule:

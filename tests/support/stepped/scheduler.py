@@ -9,6 +9,8 @@ import time
 from dataclasses import dataclass, field
 from math import ceil, inf
 
+from tests.support.polling import TIMEOUT, WaitExpired
+
 #: The clock counts microseconds, as PostgreSQL does.
 SECOND = 1_000_000
 #: Even the shortest wait takes this long, so that a loop that polls the clock makes progress.
@@ -78,7 +80,9 @@ class Scheduler:
     def _give_turns(self):
         while thread := next((thread for thread in self.threads if thread.can_go_on()), None):
             thread.turn.release()
-            self._turn.acquire()
+            if not self._turn.acquire(timeout=TIMEOUT):
+                thread.give_up()
+                raise WaitExpired(f"The thread {thread.name!r} is blocked by something other than the virtual clock.")
             if not thread.is_alive():
                 threading.Thread.join(thread)  # its last steps may close connections
         self.raise_problems()
@@ -152,6 +156,10 @@ class Thread(threading.Thread):
         error, self._interruption = self._interruption, None
         if error:
             raise error
+
+    def give_up(self):
+        """Never give this thread the turn again."""
+        self.can_go_on, self.due_at = lambda: False, inf
 
     def interrupt(self, error):
         """Have the thread's current wait raise this exception."""

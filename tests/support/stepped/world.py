@@ -11,9 +11,11 @@ import time_machine
 from django.db import connections
 
 from django_dhara import models, signals
+from django_dhara.compat import task_backends
 from django_dhara.durations import jitter
 from django_dhara.management.commands.dhara_worker import Command
 from django_dhara.tasks import task
+from tests.support.polling import WaitExpired
 from tests.support.stepped import package
 from tests.support.stepped.database import START, Database
 from tests.support.stepped.scheduler import SECOND, Process, Scheduler, Thread
@@ -24,10 +26,11 @@ REQUIRED_OPTIONS = {"NOTIFY": False, "REUSE_CONNECTIONS": False, "PROCESSES": 0}
 
 
 @pytest.fixture
-def world(transactional_db, settings, caplog):
+def world(transactional_db, settings, caplog, lease_seconds):
     """A `World` without workers. The backend has the package's own options, with the defaults of version 1.1."""
     caplog.set_level(logging.INFO, "django_dhara")
     with open_world(settings) as world:
+        world.configure(LEASE_SECONDS=lease_seconds)
         yield world
 
 
@@ -91,7 +94,11 @@ class World:
         return START + timedelta(microseconds=self.scheduler.now)
 
     def start(self, *flags, schedule=False):
-        """Start a worker with these flags of `dhara_worker`. It claims the tasks that are ready, in no time."""
+        """Start a worker with these flags of `dhara_worker`. It claims the tasks that are ready, in no time.
+
+        Args:
+            schedule: whether it starts schedules, including those of the example project.
+        """
         self.workers.append(worker := Worker(self, [*flags] if schedule else [*flags, "--no-schedule"]))
         self.run(0)
         return worker
@@ -101,15 +108,24 @@ class World:
 
         Args:
             step: move the clock by at least this many seconds at once, which makes hours cheap. Everything can then be
-                that much late. With more than a third of a lease, the reapers assume outages, and rescue nothing.
+                that much late. With more than a third of a lease, the reapers assume outages, and rescue nothing,
+                so that is refused while a worker is frozen.
         """
+        self._check_step(step)
         self.scheduler.run(seconds, step=step)
 
     def run_until(self, condition, *, within=5 * MINUTE, step=0):
         """Let time pass until the condition holds, and return how many seconds that took."""
+        self._check_step(step)
         before = self.scheduler.now
-        assert self.scheduler.run(within, until=condition, step=step), f"It has not happened within {within} s."
+        if not self.scheduler.run(within, until=condition, step=step):
+            raise WaitExpired(f"It has not happened within {within} s.")
         return (self.scheduler.now - before) / SECOND
+
+    def _check_step(self, step):
+        if any(worker.process.is_frozen for worker in self.workers):
+            largest = task_backends["default"].settings.lease_seconds / 3
+            assert step <= largest, f"With step={step}, no task of a frozen worker is rescued. Use at most {largest:g}."
 
     @contextmanager
     def outage(self):

@@ -14,8 +14,11 @@ from django.utils import timezone
 from django_dhara import models
 from django_dhara.database import sql
 from django_dhara.worker import loop
+from tests.app.tasks import nap
+from tests.support.polling import WaitExpired, until
 from tests.support.stepped.database import START
-from tests.support.stepped.world import HOUR, by_hand, open_world, row
+from tests.support.stepped.scheduler import Scheduler, Thread
+from tests.support.stepped.world import HOUR, by_hand, history, open_world, row
 
 
 def value(statement):
@@ -80,3 +83,33 @@ def test_nothing_is_left_behind(transactional_db, settings):
     assert value("SELECT to_regnamespace('virtual')") is None
     stored = row(by_hand.enqueue())
     assert min(stored.enqueued_at, timezone.now(), value("SELECT now()")) > START + timedelta(days=365)
+
+
+def test_a_function_sleeps_on_the_virtual_clock(world):
+    task = nap.using(timeout=20, max_attempts=1).enqueue("slow", 30)
+    world.start()
+    assert int(world.run_until(lambda: history(task) == ["TIMED_OUT"])) == 20
+
+
+def test_a_thread_that_blocks_in_real_time_fails_the_test(monkeypatch):
+    monkeypatch.setattr("tests.support.stepped.scheduler.TIMEOUT", 0.01)
+    clock, is_released = Scheduler(), threading.Event()
+    Thread(clock, target=is_released.wait).start()
+    with pytest.raises(WaitExpired, match="blocked by something other than the virtual clock"):
+        clock.run(1)
+    clock.run(1)  # the teardown does not wait for it again
+    is_released.set()
+
+
+def test_waiting_in_real_time_is_refused(world):
+    with pytest.raises(AssertionError, match="run_until"):
+        until(lambda: False)
+    with pytest.raises(AssertionError, match="run_until"):
+        world.run(0)  # a refusal is reported even if the first error was caught
+
+
+@pytest.mark.lease(6)
+def test_a_step_that_would_prevent_a_rescue_is_refused(world):
+    world.start().freeze()
+    with pytest.raises(AssertionError, match="Use at most 2"):
+        world.run(60, step=3)
