@@ -1,4 +1,4 @@
-"""Real workers meet the deadlines in docs/guarantees.md, by the database's clock where it records both ends."""
+"""Real workers meet the deadlines in docs/guarantees.md."""
 
 import pytest
 
@@ -37,10 +37,11 @@ def test_a_task_goes_back_to_the_queue_when_its_drain_time_has_ended(crew, datab
 
 def test_a_lost_notification_delays_a_task_by_one_poll_at_most(crew, database):
     crew.start(DHARA_POLL_SECONDS=2, DHARA_SWEEP_SECONDS=NEVER)
-    for _ in range(3):  # each is added right after a claim, so it has to wait for the whole interval
-        database.rows(_FILL.format(count=1))
-        until(lambda: database.states() == {"COMPLETED"})
-    assert database.value("SELECT extract(epoch FROM max(started_at - enqueued_at)) FROM dhara_task") < 2 + SLACK
+    idle_from = database.value("SELECT now() + interval '1 s'")  # a worker claims several times when it starts
+    until(lambda: database.clients("query ~ '^/. dhara:claim' AND state = 'idle' AND query_start > %s", idle_from))
+    database.rows(_FILL.format(count=1))  # right after a poll, and without a NOTIFY
+    until(lambda: database.states() == {"COMPLETED"})
+    assert 1 < database.value("SELECT extract(epoch FROM started_at - enqueued_at) FROM dhara_task") < 2 + SLACK
 
 
 def test_a_spare_connection_is_closed_after_half_a_second(crew, database):

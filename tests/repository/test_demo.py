@@ -373,7 +373,7 @@ def test_a_port_that_is_taken_is_left_alone(monkeypatch):
             open_shop.free_port()
 
 
-# The whole demo. The slow tests run alone, since the demo can take more than a minute to start beside a chaos run.
+# The whole demo.
 
 
 @pytest.fixture
