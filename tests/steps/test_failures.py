@@ -597,23 +597,24 @@ def test_a_failure_is_stored_if_its_handler_does_not_get_to_its_snooze(effects):
 def test_a_task_does_not_complete_without_the_value_of_a_step_that_has_succeeded(effects, monkeypatch):
     def committed(self, record, **options):
         original(self, record, **options)
-        loop, deadline, has_expired = deadlines[0]
+        loop, deadline = deadlines[0]
         loop.call_soon_threadsafe(deadline.reschedule, 0)
-        loop.call_soon_threadsafe(loop.call_later, 0.05, has_expired.set)
-        assert has_expired.wait(TIMEOUT)
+        has_expired.wait(TIMEOUT)
 
     async def body(context):
         try:
             async with asyncio.timeout(None) as deadline:
-                deadlines.append((asyncio.get_running_loop(), deadline, Event()))
+                deadlines.append((asyncio.get_running_loop(), deadline))
                 await context.astep("card", effects.do("card"))
         except TimeoutError:
+            has_expired.set()
             return "unpaid"
         return "paid"
 
-    deadlines, original = [], Steps.committed
+    deadlines, original, has_expired = [], Steps.committed, Event()
     monkeypatch.setattr(Steps, "committed", committed)
     result = finish(body, ascripted)
+    assert has_expired.is_set()
     assert (result.return_value, effects, len(result.errors)) == ("paid", ["card"], 1)
 
 
