@@ -7,6 +7,7 @@ import shlex
 import sys
 from datetime import UTC, date, datetime, timedelta
 from http.client import HTTPConnection
+from importlib.util import spec_from_file_location
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
@@ -103,6 +104,7 @@ def load(monkeypatch, tmp_path):
             made = module(path.removesuffix(".py").replace("/", "."))
             source = tmp_path / path.replace("/", "_")  # Dhara reads the source of a step's `except` block
             source.write_text(example, encoding="utf-8")
+            made["__spec__"] = spec_from_file_location(made["__name__"], source)  # for tracebacks on Python 3.15
             exec(compile(example, source, "exec"), made)
             names |= made
         return SimpleNamespace(**names)
