@@ -17,6 +17,7 @@ from django_dhara import probes
 from django_dhara.database import failover, notify, sql
 from django_dhara.durations import jitter
 from django_dhara.limits import rate_tokens
+from django_dhara.models import Task
 from django_dhara.run import isolation
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
@@ -200,6 +201,7 @@ def frozen_clock(db):
 
     Request it before any fixture that creates rows.
     """
+    assert not Task.objects.exists(), "Request `frozen_clock` before the fixtures that create rows."
 
     def execute(statement):
         with connection.cursor() as cursor:
