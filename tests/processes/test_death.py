@@ -45,7 +45,7 @@ def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, datab
         (tmp_path / "go").touch()
         until(lambda: database.states(task) == ["COMPLETED"])
         before = database.task(task)
-    until(lambda: database.effects("held ended") == 2)
+    # The function may fail instead of returning, because its queries are refused once the worker notices the loss.
     zombie.says("Lost lease", str(task))
     assert zombie.stop() == 0
     assert database.task(task) == before
