@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from django.urls import NoReverseMatch, reverse
-from django.utils.translation import gettext as _
 
 from django_dhara.tasks.backends import database_aliases
 
@@ -75,35 +74,9 @@ class AdminUrls:
 
     def of(self, item: AttentionItem) -> tuple[str, str]:
         """Return the URL and title of the page where the user can deal with a problem listed on the overview."""
-        queue = {"queue": item.queue} if item.queue else {}
-        function = {"function": item.function} if item.function else {}
-        pages = {
-            "failing": (self.tasks(function=item.function, errors="yes"), _("Failed tasks")),
-            **dict.fromkeys(("dead", "upstream_dead"), (self.dead(**function), _("Dead tasks"))),
-            "warned": (
-                self.tasks(q=f"warning:{item.subject if function else 'any'}", **function),
-                _("Tasks with warnings"),
-            ),
-            "behind": (self.ready(**queue), _("Ready tasks")),
-            "suspects": (self.tasks(**{"is": "suspect"}), _("Suspect tasks")),
-            "retries": (self.tasks(state="RETRYING"), _("Retrying tasks")),
-            "paused": (self.queues(), _("Queues")),
-            "snapshot": ("", ""),
-            "late": (self.workers(status="late"), _("Late workers")),
-            "lost": (self.workers(status="lost_lately"), _("Lost workers")),
-            "schedule_dead": (self.dead(function=item.function), _("Dead tasks")),
-            **dict.fromkeys(
-                ("schedule_late", "schedule_skipping", "schedule_missed"),
-                (self._build_url("schedule_changelist", {}), _("Schedules")),
-            ),
-            "unheard": (self._build_url("event_changelist", {}), _("Events")),
-            **dict.fromkeys(
-                ("no_workers", "not_rescued", "unserved", "held_unserved", "limit_unknown", "unhealthy"),
-                (self.workers(), _("Workers")),
-            ),
-            **dict.fromkeys(
-                ("line_behind", "pause_forgotten", "limit_paused", "keys_paused"),
-                (self._build_url("limit_changelist", {}), _("Limits")),
-            ),
-        }
-        return pages[item.kind]
+        from django_dhara.stats.catalog import TYPES
+
+        if (page := TYPES[item.kind].page) is None:
+            return "", ""
+        filters = {name: value for name, value in page.filters(item).items() if value}
+        return self._build_url(page.view, filters), str(page.title)

@@ -1050,6 +1050,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "shown_value": "redact_key_value",
         "survey": "summarize_limits",
     },
+    "stats.attention_items": {"truncate_items": "stats.catalog.truncate_items"},
     "stats.problems": {
         "BEHIND_SECONDS": "stats.rules.BEHIND_SECONDS",
         "BROKEN_SHARE": "stats.rules.BROKEN_SHARE",

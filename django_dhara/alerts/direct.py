@@ -12,6 +12,7 @@ from django_dhara.alerts import channels, wording
 from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.conf import project
 from django_dhara.humanize import isolate_name
+from django_dhara.stats.catalog import UNHEALTHY
 from django_dhara.stats.problems import describe_unhealthy
 from django_dhara.telemetry import log_lines
 
@@ -46,7 +47,7 @@ class DirectAlert:
             kind=item.kind,
             level="critical",
             sentence=item.sentence,
-            remedy=wording.REMEDIES[item.kind](),
+            remedy=str(UNHEALTHY.remedy),
             url=wording.find_url(self._database, item),
             began_at=self._began_at,
         )

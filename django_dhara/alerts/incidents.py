@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import datetime
@@ -67,6 +68,11 @@ class Incident:
 
 
 _TIMES = ("began_at", "ended_at", "since")
+
+
+def subject_of(incident: Incident) -> str:
+    """Return the `subject` of the overview's item that the incident was made from."""
+    return str(json.loads(incident.key)[-1])
 
 
 class Alert(NamedTuple):

@@ -11,51 +11,27 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TypeVar, get_args
+from typing import TypeVar
 
 from django.utils.translation import gettext as _
 
 from django_dhara import stats
 from django_dhara.alerts import evidence, outbox, wording
-from django_dhara.alerts.incidents import LEVELS, Alert, Incident, Tracker
+from django_dhara.alerts.incidents import LEVELS, Alert, Incident, Tracker, subject_of
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.humanize import isolate_name
 from django_dhara.models import AlertState
+from django_dhara.stats import recovery
 from django_dhara.stats.aggregates import LIMIT_SECONDS
-from django_dhara.stats.held_problems import Reason
+from django_dhara.stats.catalog import KEYS_PAUSED, TYPES
 from django_dhara.stats.problems import find_each_problem
 from django_dhara.telemetry import log_lines
 
 _Result = TypeVar("_Result")
 
 _LEVELS = dict(zip(("harm", "warning", "notice"), LEVELS, strict=True))
-#: Kinds that continue another kind's incident.
-_CONTINUES = {"lost": "late", "unserved": "behind", "pause_forgotten": "limit_paused"}
-_PAUSES = ("limit_paused", "pause_forgotten")
-#: The overview leaves a problem out if it lists one of these wider problems.
-_HIDDEN_BY = {
-    "behind": ("no_workers",),
-    "unserved": ("no_workers",),
-    "limit_unknown": ("held_unserved",),
-    "line_behind": ("held_unserved", "limit_unknown"),
-    "keys_paused": _PAUSES,
-}
-#: The kinds of problems that cannot be seen if a section of the overview took too long to read.
-_NEEDED_FOR = {
-    "past": ("failing",),
-    "lately": ("failing",),
-    "standing": ("suspects",),
-    "waiting": ("no_workers", "unserved", "behind", "paused", "retries", *get_args(Reason)),
-    "workers": ("no_workers", "unserved", "behind", "late", "lost", "unhealthy", "schedule_late", "held_unserved"),
-    "schedules": ("schedule_late", "schedule_skipping", "schedule_dead", "schedule_missed", "unheard"),
-    "limits": get_args(Reason),
-    "died": ("dead",),
-    "warnings": ("warned",),
-    "leases": ("not_rescued",),
-    "holders": ("snapshot",),
-}
 
 # With ON CONFLICT alone, each worker whose turn it is not would lock the row, and so write to the disk.
 _TAKE_TURN = """/* dhara:alert_turn */
@@ -114,20 +90,20 @@ def _review_failures(
     listed, known = ([each for each in group if each.kind == "failing"] for group in (problems.values(), announced))
     if not ((listed or known) and overview.facts and overview.facts.lately):
         return
-    runs = _read(database, partial(evidence.read_runs, database, {each.function for each in listed + known}))
+    runs = _read(database, partial(recovery.read_runs, database, {each.function for each in listed + known}))
     if runs is None:
         yield from (replace(each, ended_at=None) for each in known)
         return
     recent = overview.facts.lately.functions
     for each in listed:
-        if each.function not in recent and evidence.works_again(runs[each.function]):
+        if each.function not in recent and recovery.works_again(runs[each.function]):
             yield replace(each, level="note")
     for each in known:
         minutes = runs[each.function]
         is_listed = each.key in problems and problems[each.key].level != "note"
-        if is_listed or evidence.works_again(minutes):
+        if is_listed or recovery.works_again(minutes):
             continue
-        if minutes or _read(database, partial(evidence.awaits_retry, database, each.function)) is not False:
+        if minutes or _read(database, partial(recovery.awaits_retry, database, each.function)) is not False:
             yield replace(each, ended_at=None)
 
 
@@ -143,7 +119,7 @@ def _with_ending(database: str, overview: stats.Overview, incident: Incident, re
     """Add how a problem has ended. `rest` is the same problem, if it goes on below `ALERT_LEVEL`."""
     if rest and (rest.kind, rest.level) != ("failing", "note"):
         return replace(incident, ending=_("The problem is less severe now. %s") % rest.sentence)
-    ending = _read(database, partial(evidence.describe_end, evidence.Ended(database, overview, incident))) or ""
+    ending = _read(database, partial(evidence.describe_end, database, overview, incident)) or ""
     if ending and incident.backend not in ("", "default"):
         ending += " " + _("The backend is %s.") % isolate_name(incident.backend)
     return replace(incident, ending=ending)
@@ -151,32 +127,34 @@ def _with_ending(database: str, overview: stats.Overview, incident: Incident, re
 
 def _may_last(overview: stats.Overview, problems: dict[str, Incident], incident: Incident) -> bool:
     """Return whether a problem that the overview does not list may still exist."""
-    facts = overview.facts
-    if facts is None or any(incident.kind in _NEEDED_FOR[section] for section in overview.slow):
+    if incident.kind not in TYPES:
+        return False
+    facts, problem_type = overview.facts, TYPES[incident.kind]
+    if facts is None or any(section in problem_type.needs for section in overview.slow):
         return True
     if incident.kind == "dead":  # only the newest dead tasks were read
         return sum(group.number for group in facts.died or ()) >= stats.DEPTH_LIMIT
     if incident.kind == "warned":
-        return any(group.is_capped and group.kind == json.loads(incident.key)[-1] for group in facts.warned or ())
+        return any(group.is_capped and group.kind == subject_of(incident) for group in facts.warned or ())
     return any(
-        each.kind in _HIDDEN_BY.get(incident.kind, ())
+        each.kind in problem_type.hidden_by
         and each.backend == incident.backend
         and each.queue in ("", incident.queue)
         and each.function in ("", incident.function)
-        and (each.kind not in _PAUSES or json.loads(each.key)[-1] == json.loads(incident.key)[-1])
+        and (problem_type is not KEYS_PAUSED or subject_of(each) == subject_of(incident))
         for each in problems.values()
     )
 
 
 def _find_problems(database: str, overview: stats.Overview, now: datetime) -> Iterator[Incident]:
     for item in find_each_problem(overview.facts) if overview.facts else ():
-        key = [_CONTINUES.get(item.kind, item.kind), item.backend, item.queue, item.function, item.subject]
+        key = [TYPES[item.kind].continues or item.kind, item.backend, item.queue, item.function, item.subject]
         yield Incident(
             key=json.dumps(key),
             kind=item.kind,
             level=_LEVELS[item.level],
             sentence=item.sentence,
-            remedy=wording.REMEDIES[item.kind](),
+            remedy=str(TYPES[item.kind].remedy),
             url=wording.find_url(database, item),
             backend=item.backend,
             queue=item.queue,

@@ -7,7 +7,7 @@ never contains arguments, limit keys or error messages, so there is nothing for 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -27,42 +27,12 @@ from django_dhara.tasks.backends import database_aliases
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.stats.attention_items import AttentionItem, Kind
+    from django_dhara.stats.attention_items import AttentionItem
 
 #: The maximum number of problems that a text lists as begun, and as ended.
 MAX_LISTED = 15
 #: Discord refuses a longer message.
 MAX_CHAT_LENGTH = 2000
-
-#: What to do about each kind of problem. Some descriptions say that themselves.
-REMEDIES: dict[Kind, Callable[[], str]] = {
-    "no_workers": lambda: _("Start workers. Their log says why they stopped."),
-    "not_rescued": lambda: _("Start a worker without --no-reap."),
-    "unserved": lambda: _("Check the workers' --queues and --exclude-queues."),
-    "held_unserved": lambda: _("Check the workers' --queues and --exclude-queues."),
-    "behind": lambda: _("Add workers, or look for slow functions on the queue's page."),
-    "failing": lambda: _("Read the errors of its tasks."),
-    "dead": lambda: _("Fix the cause, and retry them."),
-    "warned": lambda: _("Read the warnings, and check the work of these tasks."),
-    "late": lambda: _("Check its host. Other workers take over its tasks."),
-    "lost": lambda: _("Check its host. Other workers take over its tasks."),
-    "unhealthy": lambda: _("The reason is in the worker's log."),
-    "snapshot": lambda: _("End the transaction, or drop the replication slot if it is not needed."),
-    "suspects": lambda: _("Investigate any task that is listed repeatedly."),
-    "paused": lambda: _("Resume it if the pause is no longer needed."),
-    "pause_forgotten": lambda: _("Resume it if the pause is no longer needed."),
-    "limit_paused": lambda: _("Resume it if the pause is no longer needed."),
-    "keys_paused": lambda: _("Resume it if the pause is no longer needed."),
-    "schedule_late": str,
-    "schedule_skipping": str,
-    "schedule_dead": str,
-    "schedule_missed": str,
-    "limit_unknown": str,
-    "line_behind": str,
-    "upstream_dead": str,
-    "unheard": str,
-    "retries": str,
-}
 
 
 def find_url(database: str, item: AttentionItem | None = None) -> str:

@@ -17,6 +17,9 @@ metrics take every fact and threshold that they share from this package.
     limits.py           the current state of limits, their keys and pauses
     held_problems.py    the rules for held tasks that need attention
     warned.py           the tasks that have recently got a warning
+    recovery.py         whether a failing function has recovered
+    endings.py          how a problem has ended
+    catalog.py          one record for each kind of problem
     problems.py         the problems that need attention, most severe first
     attention_items.py  the class that represents one of these problems
     overview_data.py    combines all of the above for the overview page

@@ -16,9 +16,9 @@ from django.utils.translation import ngettext
 
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.operate import fleet
-from django_dhara.stats import held_problems, schedules
+from django_dhara.stats import catalog, held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
-from django_dhara.stats.attention_items import AttentionItem, Level, truncate_items
+from django_dhara.stats.attention_items import AttentionItem, Level
 from django_dhara.stats.current import (
     COUNT_LIMIT,
     DEPTH_LIMIT,
@@ -62,7 +62,7 @@ def find_attention_items(facts: Facts) -> list[AttentionItem]:
         items = sorted(
             map(_with_backend, check(facts)), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now)
         )
-        all_items.extend(truncate_items(items))
+        all_items.extend(catalog.truncate_items(items))
     return sorted(all_items, key=lambda item: _LEVELS.index(item.level))
 
 
@@ -133,26 +133,26 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
                 "No worker is alive, and %(number)s tasks are ready.",
                 ready_count,
             ) % {"number": format_capped_count(ready_count, COUNT_LIMIT)}
-            items[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready_count)
+            items[backend] = catalog.NO_WORKERS.item(message, since, backend=backend, number=ready_count)
     return items
 
 
 def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
     names = {"queue": isolate_name(queue.queue), "number": format_number(queue.ready) + "+" * queue.is_capped}
-    make_item = partial(AttentionItem, backend=queue.backend, queue=queue.queue, number=queue.ready)
+    fields: dict[str, Any] = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
         if queue.in_line and not queue.ready:
             message = _("Queue %(queue)s is paused, and tasks with limits are waiting.") % names
-            return make_item("paused", "warning", message, queue.paused_at, number=queue.in_line)
+            return replace(catalog.PAUSED.item(message, queue.paused_at, **fields), number=queue.in_line)
         if not queue.ready:
             message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
-            return make_item("paused", "notice", message, queue.paused_at)
+            return catalog.PAUSED.item(message, queue.paused_at, level="notice", **fields)
         message = ngettext(
             "Queue %(queue)s is paused, and %(number)s task is waiting.",
             "Queue %(queue)s is paused, and %(number)s tasks are waiting.",
             queue.ready,
         )
-        return make_item("paused", "warning", message % names, queue.paused_at)
+        return catalog.PAUSED.item(message % names, queue.paused_at, **fields)
     wait_seconds = (facts.now - queue.ready_since).total_seconds() if queue.ready_since else 0.0
     problem = queue_problem(wait_seconds, is_served=_is_served(facts, queue.backend, queue.queue))
     if problem == "unserved":
@@ -161,7 +161,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
             queue.ready,
         )
-        return make_item("unserved", "harm", message % names, queue.ready_since)
+        return catalog.UNSERVED.item(message % names, queue.ready_since, **fields)
     if problem == "behind":
         message = _("Queue %(queue)s is behind: %(number)s ready, the oldest waiting for %(span)s; %(trend)s.")
         message %= {
@@ -169,7 +169,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "span": format_duration(wait_seconds),
             "trend": _describe_trend(queue.queue, facts, wait_seconds),
         }
-        return make_item("behind", "harm", message, queue.ready_since)
+        return catalog.BEHIND.item(message, queue.ready_since, **fields)
     return None
 
 
@@ -193,11 +193,10 @@ def _is_served(facts: Facts, backend: str, queue: str) -> bool:
 
 
 def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
-    levels: dict[str, Level] = {"held_unserved": "harm", "limit_paused": "notice", "keys_paused": "notice"}
     for summary in facts.held_tasks or ():
         is_served = partial(_is_served, facts, summary.backend)
         for problem in held_problems.find_held_problems(summary, facts.now, is_served):
-            level, sentence = levels.get(problem.reason, "warning"), held_problems.describe_problem(problem)
+            level, sentence = catalog.TYPES[problem.reason].level, held_problems.describe_problem(problem)
             depth, fields = problem.depth, (problem.backend, problem.queue, problem.function)
             yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number, problem.limit)
 
@@ -261,7 +260,7 @@ def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionIt
         "range": describe_range(failure.range),
         "recent_failures": _("%(done)s of %(of)s") % recent_counts,
     }
-    return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
+    return catalog.FAILING.item(message, tally.failing_since, level=level, function=function, number=tally.failed)
 
 
 def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[AttentionItem]:
@@ -282,9 +281,7 @@ def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[Atte
         "named": function_list,
     }
     function = facts.died[0].function if len(facts.died) == 1 else ""
-    yield AttentionItem(
-        "dead", "warning", message, min(group.first for group in facts.died), function=function, number=number
-    )
+    yield catalog.DEAD.item(message, min(group.first for group in facts.died), function=function, number=number)
 
 
 def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
@@ -300,7 +297,7 @@ def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
             "title": describe_kind(kind),
         }
         level: Level = "notice" if kind in MINOR_KINDS else "warning"
-        yield AttentionItem("warned", level, message, first, function=function, number=number, subject=kind)
+        yield catalog.WARNED.item(message, first, level=level, function=function, number=number, subject=kind)
 
 
 def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
@@ -312,7 +309,7 @@ def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
                 number,
             ) % format_number(number)
             since = facts.now - timedelta(seconds=seconds)
-            yield AttentionItem("not_rescued", "harm", message, since, backend, number=number)
+            yield catalog.NOT_RESCUED.item(message, since, backend=backend, number=number)
 
 
 def _check_unhealthy_workers(facts: Facts) -> Iterator[AttentionItem]:
@@ -326,7 +323,7 @@ def describe_unhealthy(names: list[str]) -> AttentionItem:
         "%(number)s workers are unhealthy and cannot run tasks: %(named)s.",
         len(names),
     ) % {"number": len(names), "named": _join_names(names)}
-    return AttentionItem("unhealthy", "harm", message, None, number=len(names))
+    return catalog.UNHEALTHY.item(message, None, number=len(names))
 
 
 def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
@@ -337,13 +334,8 @@ def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
         missing_workers.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
         worker_list = _join_names([_worker_label(worker, facts) for worker in missing_workers])
         message = get_message(len(missing_workers)) % {"number": len(missing_workers), "named": worker_list}
-        yield AttentionItem(
-            kind,
-            "warning",
-            message,
-            min(worker.heartbeat_at for worker in missing_workers),
-            number=len(missing_workers),
-        )
+        since = min(worker.heartbeat_at for worker in missing_workers)
+        yield catalog.TYPES[kind].item(message, since, number=len(missing_workers))
 
 
 def _join_names(names: Sequence[str]) -> str:
@@ -389,7 +381,7 @@ def _check_snapshots(facts: Facts) -> Iterator[AttentionItem]:
             "%(what)s holds an old snapshot. Until it ends, dead rows cannot be removed, and claims get slower."
         )
         subject = f"{holder.kind} {holder.pid if holder.kind == 'session' else holder.name}"
-        yield AttentionItem("snapshot", "warning", message % {"what": holder_label}, holder.since, subject=subject)
+        yield catalog.SNAPSHOT.item(message % {"what": holder_label}, holder.since, subject=subject)
 
 
 def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
@@ -399,9 +391,7 @@ def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
             "%(number)s pending tasks were running when a worker died, and may have killed it.",
             number,
         )
-        yield AttentionItem(
-            "suspects", "notice", message % {"number": format_capped_count(number, COUNT_LIMIT)}, None, number=number
-        )
+        yield catalog.SUSPECTS.item(message % {"number": format_capped_count(number, COUNT_LIMIT)}, None, number=number)
 
 
 def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
@@ -417,7 +407,7 @@ def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
             "number": format_number(number),
             "span": format_duration(max((min(times) - facts.now).total_seconds(), 0)),
         }
-        yield AttentionItem("retries", "notice", message, None, number=number)
+        yield catalog.RETRIES.item(message, None, number=number)
 
 
 def _check_schedules(facts: Facts) -> Iterator[AttentionItem]:
@@ -442,10 +432,9 @@ def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[st
         "number": format_number(seen.number),
         "skipped": format_number(seen.skipped),
     }
-    kind: Any = "schedule_skipping" if seen.lacks_row else f"schedule_{seen.reason}"
-    level: Level = "harm" if is_late else "warning"
-    subject = reason if seen.lacks_row else ""
-    return AttentionItem(kind, level, message, seen.since, seen.backend, "", seen.function, seen.number, subject)
+    problem_type = catalog.SCHEDULE_SKIPPING if seen.lacks_row else catalog.TYPES[f"schedule_{seen.reason}"]
+    fields: dict[str, Any] = {"backend": seen.backend, "function": seen.function, "number": seen.number}
+    return problem_type.item(message, seen.since, subject=reason if seen.lacks_row else "", **fields)
 
 
 _SCHEDULE_MESSAGES: dict[str, Callable[[int], str]] = {
@@ -492,12 +481,10 @@ _REMEDIES: dict[str, Callable[[], str]] = {
 def _check_unsubscribed_topics(facts: Facts) -> Iterator[AttentionItem]:
     for activity in facts.agenda.unheard if facts.agenda else ():
         message = _("Topic %(topic)s has no subscribers. Add one, or stop publishing to it.")
-        yield AttentionItem(
-            "unheard",
-            "notice",
+        yield catalog.UNHEARD.item(
             message % {"topic": isolate_name(activity.topic)},
             activity.published_at,
-            activity.backend,
+            backend=activity.backend,
             subject=activity.topic,
         )
 

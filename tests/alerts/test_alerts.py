@@ -25,8 +25,8 @@ from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.conf import find_problems, project
 from django_dhara.database import sql
 from django_dhara.models import AlertMessage, AlertState, HeartbeatTurn, Minute, Queue, Schedule, Slot, Task, Worker
-from django_dhara.stats import AttentionItem
-from django_dhara.stats.attention_items import Kind
+from django_dhara.stats import AttentionItem, recovery
+from django_dhara.stats.catalog import TYPES
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
 from tests.support.logs import a_warning
 from tests.support.mail import parse
@@ -35,7 +35,6 @@ from tests.support.rows import a_task, ago, ahead, an_attempt
 from tests.support.schedules import a_schedule
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db(transaction=True)]
-KINDS = [kind for member in get_args(Kind) for kind in get_args(member) or [member]]
 
 
 @pytest.fixture(autouse=True)
@@ -83,9 +82,8 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(froze
     assert webhook.posted[1]["ended"][0]["key"] == body["began"][0]["key"]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_kind_of_problem_has_a_remedy_and_a_page(kind):
-    assert isinstance(wording.REMEDIES[kind](), str)
+@pytest.mark.parametrize("kind", TYPES)
+def test_every_kind_of_problem_has_a_page(kind):
     url = urlsplit(wording.find_url("default", AttentionItem(kind, "harm", "", None, function="shop.tasks.ship")))
     assert a_client(superuser=True).get(f"{url.path}?{url.query}", follow=True).status_code == 200
 
@@ -198,8 +196,14 @@ def test_a_problem_that_only_drops_out_of_sight_does_not_end(frozen_clock, webho
 
 def test_every_kind_belongs_to_the_sections_that_the_overview_reads(monkeypatch):
     monkeypatch.setattr(stats.overview_data, "load_section", lambda slow, name, load: slow.append(name))
-    assert set(stats.overview("default", None, stats.RANGES["1h"]).slow) == watch._NEEDED_FOR.keys()
-    assert {kind for kinds in watch._NEEDED_FOR.values() for kind in kinds} == set(KINDS)
+    sections = set(stats.overview("default", None, stats.RANGES["1h"]).slow)
+    assert {section for each in TYPES.values() for section in each.needs} == sections
+    assert all(each.needs for each in TYPES.values())
+
+
+def test_the_catalog_refers_only_to_kinds_that_it_has():
+    assert {kind for each in TYPES.values() for kind in (each.continues, *each.hidden_by)} - {""} <= TYPES.keys()
+    assert set(get_args(stats.held_problems.Reason)) <= TYPES.keys()
 
 
 def test_an_alert_is_sent_without_a_link_if_the_urlconf_is_broken(webhook, settings):
@@ -457,8 +461,8 @@ def test_a_dying_schedule_is_not_resolved_by_the_start_of_its_next_task(frozen_c
 
 @pytest.mark.parametrize("failures", [0, 1])
 def test_a_retry_is_looked_for_beyond_the_window_of_a_search(monkeypatch, failures):
-    monkeypatch.setattr(evidence.search, "page", Mock(return_value=Mock(ids=[], looked=Mock(complete=False))))
-    assert evidence.awaits_retry("default", a_task(failures=failures).function) == bool(failures)
+    monkeypatch.setattr(recovery.search, "page", Mock(return_value=Mock(ids=[], looked=Mock(complete=False))))
+    assert recovery.awaits_retry("default", a_task(failures=failures).function) == bool(failures)
 
 
 PROBLEMS = {
@@ -507,9 +511,9 @@ def test_an_all_clear_says_what_has_happened(frozen_clock, webhook, kind, change
 def test_every_kind_of_problem_has_an_all_clear_that_does_not_guess():
     fields = {"level": "note", "sentence": "", "backend": "default", "function": a_schedule().function}
     overview = stats.overview("default", None, stats.RANGES["1h"])
-    for kind in KINDS:
+    for kind in TYPES:
         incident = Incident(key=json.dumps([str(uuid4())]), kind=kind, began_at=overview.now, **fields)
-        ending = evidence.describe_end(evidence.Ended("default", overview, incident))
+        ending = evidence.describe_end("default", overview, incident)
         assert (ending[-1], " or " in ending) == (".", False), kind
 
 

@@ -1,0 +1,267 @@
+"""The catalog of problems: one record for each kind that the overview lists and that alerts announce.
+
+To add a kind, add its record here, and a check that creates its items to `problems.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import KW_ONLY, dataclass, replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_dhara.stats import endings
+from django_dhara.stats.attention_items import MAX_LISTED, AttentionItem, Level
+from django_dhara.telemetry.task_warnings import describe_kind
+
+if TYPE_CHECKING:
+    from django_stubs_ext import StrOrPromise
+
+
+class Page(NamedTuple):
+    """The page of the admin that deals with a problem."""
+
+    view: str
+    title: StrOrPromise
+    #: Returns the query parameters for an item. Empty ones are left out.
+    filters: Callable[[AttentionItem], dict[str, str]] = lambda item: {}
+
+
+def _more_problems(count: int) -> str:
+    return ngettext("%s more problem is not listed.", "%s more problems are not listed.", count)
+
+
+#: All kinds of problems, by id.
+TYPES: dict[str, ProblemType] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class ProblemType:
+    """A kind of problem. Creating one adds it to `TYPES`."""
+
+    #: The `kind` of its items and incidents, which programs rely on.
+    id: str
+    #: The level of its items, unless their check decides on another.
+    level: Level
+    page: Page | None
+    _: KW_ONLY
+    #: The sections of the overview that it is found in. If one takes too long to read, it neither begins nor ends.
+    needs: tuple[str, ...]
+    describe_end: Callable[[endings.Ended], str]
+    #: What to do, unless its sentence says that.
+    remedy: StrOrPromise = ""
+    #: Returns the message that counts the items for which the overview has no room.
+    describe_more: Callable[[int], str] = _more_problems
+    #: The id of the kind whose incident it continues, instead of beginning a new one.
+    continues: str = ""
+    #: The ids of the wider problems in whose favor the overview leaves it out.
+    hidden_by: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        TYPES[self.id] = self
+
+    def item(self, sentence: str, since: datetime | None, *, level: Level | None = None, **rest: Any) -> AttentionItem:
+        return AttentionItem(self.id, level or self.level, sentence, since, **rest)
+
+
+def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
+    """Yield the first `MAX_LISTED` items, followed by one item that reports how many were left out."""
+    yield from items[:MAX_LISTED]
+    if (count := len(items) - MAX_LISTED) > 0:
+        first_omitted = items[MAX_LISTED]
+        sentence = TYPES[first_omitted.kind].describe_more(count) % count
+        yield replace(first_omitted, sentence=sentence, queue="", function="", number=count)
+
+
+_WORKERS = Page("worker_changelist", gettext_lazy("Workers"))
+_LIMITS = Page("limit_changelist", gettext_lazy("Limits"))
+_SCHEDULES = Page("schedule_changelist", gettext_lazy("Schedules"))
+_DEAD_TASKS = Page("task_dead", gettext_lazy("Dead tasks"), lambda item: {"function": item.function})
+_CHECK_HOST = gettext_lazy("Check its host. Other workers take over its tasks.")
+_CHECK_QUEUES = gettext_lazy("Check the workers' --queues and --exclude-queues.")
+_RESUME = gettext_lazy("Resume it if the pause is no longer needed.")
+
+
+def _tasks(title: StrOrPromise, filters: Callable[[AttentionItem], dict[str, str]]) -> Page:
+    return Page("task_changelist", title, filters)
+
+
+# ------------------------------------------------------------------------------------------------------------ workers
+
+
+def _more_backends(count: int) -> str:
+    return ngettext("%s more backend has no worker.", "%s more backends have no worker.", count)
+
+
+NO_WORKERS = ProblemType(
+    "no_workers", "harm", _WORKERS, needs=("waiting", "workers"),
+    remedy=gettext_lazy("Start workers. Their log says why they stopped."),
+    describe_end=endings.describe_backend, describe_more=_more_backends,
+)  # fmt: skip
+NOT_RESCUED = ProblemType(
+    "not_rescued", "harm", _WORKERS, needs=("leases",),
+    remedy=gettext_lazy("Start a worker without --no-reap."),
+    describe_end=lambda ended: _("No task is waiting to be rescued now."), describe_more=_more_backends,
+)  # fmt: skip
+UNHEALTHY = ProblemType(
+    "unhealthy", "harm", _WORKERS, needs=("workers",),
+    remedy=gettext_lazy("The reason is in the worker's log."),
+    describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.overview.alive),
+)  # fmt: skip
+LATE = ProblemType(
+    "late", "warning", Page(_WORKERS.view, gettext_lazy("Late workers"), lambda item: {"status": "late"}),
+    needs=("workers",), remedy=_CHECK_HOST, describe_end=endings.describe_worker,
+)  # fmt: skip
+LOST = ProblemType(
+    "lost", "warning", Page(_WORKERS.view, gettext_lazy("Lost workers"), lambda item: {"status": "lost_lately"}),
+    needs=("workers",), remedy=_CHECK_HOST, describe_end=endings.describe_worker, continues="late",
+)  # fmt: skip
+
+# ------------------------------------------------------------------------------------------------------------- queues
+
+
+def _more_queues(count: int) -> str:
+    return ngettext("%s more queue needs attention.", "%s more queues need attention.", count)
+
+
+BEHIND = ProblemType(
+    "behind", "harm", _tasks(gettext_lazy("Ready tasks"), lambda item: {"is": "ready", "queue": item.queue}),
+    needs=("waiting", "workers"), remedy=gettext_lazy("Add workers, or look for slow functions on the queue's page."),
+    describe_end=endings.describe_queue, describe_more=_more_queues, hidden_by=("no_workers",),
+)  # fmt: skip
+UNSERVED = ProblemType(
+    "unserved", "harm", _WORKERS, needs=("waiting", "workers"), remedy=_CHECK_QUEUES,
+    describe_end=endings.describe_queue, describe_more=_more_queues, continues="behind", hidden_by=("no_workers",),
+)  # fmt: skip
+PAUSED = ProblemType(
+    "paused", "warning", Page("queue_changelist", gettext_lazy("Queues")), needs=("waiting",), remedy=_RESUME,
+    describe_end=lambda ended: _("Queue %s was resumed.") % ended.name, describe_more=_more_queues,
+)  # fmt: skip
+
+# ------------------------------------------------------------------------------------------------ functions and tasks
+
+
+def _more_functions(count: int) -> str:
+    return ngettext("%s more function is failing.", "%s more functions are failing.", count)
+
+
+def _warning_filters(item: AttentionItem) -> dict[str, str]:
+    return {"q": f"warning:{item.subject if item.function else 'any'}", "function": item.function}
+
+
+FAILING = ProblemType(
+    "failing", "warning",
+    _tasks(gettext_lazy("Failed tasks"), lambda item: {"function": item.function, "errors": "yes"}),
+    needs=("past", "lately"), remedy=gettext_lazy("Read the errors of its tasks."),
+    describe_end=endings.describe_function, describe_more=_more_functions,
+)  # fmt: skip
+DEAD = ProblemType(
+    "dead", "warning", _DEAD_TASKS, needs=("died",),
+    remedy=gettext_lazy("Fix the cause, and retry them."), describe_end=endings.describe_dead,
+)  # fmt: skip
+WARNED = ProblemType(
+    "warned", "warning", _tasks(gettext_lazy("Tasks with warnings"), _warning_filters), needs=("warnings",),
+    remedy=gettext_lazy("Read the warnings, and check the work of these tasks."),
+    describe_end=lambda ended: _("No task of %(function)s has this warning from the last hour: %(title)s.")
+    % {"function": ended.name, "title": describe_kind(ended.subject)},
+)  # fmt: skip
+SUSPECTS = ProblemType(
+    "suspects", "notice", _tasks(gettext_lazy("Suspect tasks"), lambda item: {"is": "suspect"}), needs=("standing",),
+    remedy=gettext_lazy("Investigate any task that is listed repeatedly."),
+    describe_end=lambda ended: _("No pending task is suspected of killing a worker now."),
+)  # fmt: skip
+RETRIES = ProblemType(
+    "retries", "notice", _tasks(gettext_lazy("Retrying tasks"), lambda item: {"state": "RETRYING"}),
+    needs=("waiting",), describe_end=lambda ended: _("No task is retrying now."),
+)  # fmt: skip
+
+# --------------------------------------------------------------------------------------------------------- held tasks
+
+
+def _more_held(count: int) -> str:
+    return ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", count)
+
+
+def _describe_resumed(ended: endings.Ended) -> str:
+    return _("%s is no longer paused.") % ended.name
+
+
+_HELD = ("waiting", "limits")
+HELD_UNSERVED = ProblemType(
+    "held_unserved", "harm", _WORKERS, needs=(*_HELD, "workers"), remedy=_CHECK_QUEUES,
+    describe_end=endings.describe_queue, describe_more=_more_held,
+)  # fmt: skip
+LIMIT_UNKNOWN = ProblemType(
+    "limit_unknown", "warning", _WORKERS, needs=_HELD,
+    describe_end=endings.describe_held, describe_more=_more_held, hidden_by=("held_unserved",),
+)  # fmt: skip
+LINE_BEHIND = ProblemType(
+    "line_behind", "warning", _LIMITS, needs=_HELD,
+    describe_end=endings.describe_held, describe_more=_more_held, hidden_by=("held_unserved", "limit_unknown"),
+)  # fmt: skip
+LIMIT_PAUSED = ProblemType(
+    "limit_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
+    describe_end=_describe_resumed, describe_more=_more_held,
+)  # fmt: skip
+PAUSE_FORGOTTEN = ProblemType(
+    "pause_forgotten", "warning", _LIMITS, needs=_HELD, remedy=_RESUME,
+    describe_end=_describe_resumed, describe_more=_more_held, continues="limit_paused",
+)  # fmt: skip
+KEYS_PAUSED = ProblemType(
+    "keys_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
+    describe_end=lambda ended: _("No key of %s is paused now.") % ended.name, describe_more=_more_held,
+    hidden_by=("limit_paused", "pause_forgotten"),
+)  # fmt: skip
+UPSTREAM_DEAD = ProblemType(
+    "upstream_dead", "warning", _DEAD_TASKS, needs=_HELD,
+    describe_end=lambda ended: _("Dead tasks of %s no longer block any flow.") % ended.name, describe_more=_more_held,
+)  # fmt: skip
+
+# ----------------------------------------------------------------------------------------------- schedules and topics
+
+
+def _more_schedules(count: int) -> str:
+    return ngettext(
+        "%s more function has schedules that need attention.",
+        "%s more functions have schedules that need attention.",
+        count,
+    )
+
+
+SCHEDULE_LATE = ProblemType(
+    "schedule_late", "harm", _SCHEDULES, needs=("schedules", "workers"),
+    describe_end=endings.describe_schedules, describe_more=_more_schedules,
+)  # fmt: skip
+SCHEDULE_SKIPPING = ProblemType(
+    "schedule_skipping", "warning", _SCHEDULES, needs=("schedules",),
+    describe_end=endings.describe_schedules, describe_more=_more_schedules,
+)  # fmt: skip
+SCHEDULE_DEAD = ProblemType(
+    "schedule_dead", "warning", _DEAD_TASKS, needs=("schedules",),
+    describe_end=endings.describe_schedules, describe_more=_more_schedules,
+)  # fmt: skip
+SCHEDULE_MISSED = ProblemType(
+    "schedule_missed", "warning", _SCHEDULES, needs=("schedules",),
+    describe_end=endings.describe_schedules, describe_more=_more_schedules,
+)  # fmt: skip
+UNHEARD = ProblemType(
+    "unheard", "notice", Page("event_changelist", gettext_lazy("Events")), needs=("schedules",),
+    describe_end=lambda ended: _("Topic %s no longer gets events that have no subscriber.") % ended.name,
+    describe_more=lambda count: ngettext(
+        "%s more topic has no subscriber.", "%s more topics have no subscriber.", count
+    ),
+)  # fmt: skip
+
+# ------------------------------------------------------------------------------------------------------- the database
+
+SNAPSHOT = ProblemType(
+    "snapshot", "warning", None, needs=("holders",),
+    remedy=gettext_lazy("End the transaction, or drop the replication slot if it is not needed."),
+    describe_end=lambda ended: _("The old snapshot was released (%s).") % ended.name,
+    describe_more=lambda count: ngettext(
+        "%s more old snapshot is being held.", "%s more old snapshots are being held.", count
+    ),
+)  # fmt: skip
