@@ -16,7 +16,7 @@ tasks.py             tasks: enqueue, list, show, cancel, retry
 enqueue.py           turns a request into a call of a registered function
 serializers.py       turns rows into responses
 filters.py           turns the filters of a request into a search
-bulk.py              cancel or retry all tasks that match
+bulk.py              cancel, retry or run all tasks that match
 logs.py              the logs of a task's runs
 flows.py             the flow of a task: count, cancel, retry, delete
 warnings.py          the warnings in the response to a retry

@@ -77,12 +77,11 @@ VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
 ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
 CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
-SKIP_SLEEP = Requirement("operate", ("dhara.view_task", "dhara.run_task_now"))
+RUN_NOW = SKIP_SLEEP = Requirement("operate", ("dhara.view_task", "dhara.run_task_now"))
 CORRECT = Requirement("operate", ("dhara.view_task", "dhara.enqueue_task"), ("enqueue",))
 DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
 SEND = Requirement("send", ("dhara.view_task", "dhara.send_message"))
-#: The access required to continue or stop a bulk change. The endpoint also checks that the caller may cancel or retry
-#: tasks.
+#: The access required to continue or stop a bulk change. The endpoint also checks that the caller may start it.
 CHANGE = Requirement("operate", ("dhara.view_task",))
 PAUSE = Requirement("operate", ("dhara.view_queue", "dhara.pause_queue"))
 VIEW_SCHEDULES = Requirement("read", ("dhara.view_schedule",))

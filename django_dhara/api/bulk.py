@@ -1,4 +1,4 @@
-"""Endpoints that cancel or retry all tasks that match a set of filters.
+"""Endpoints that cancel, retry or run all tasks that match a set of filters.
 
 As in the admin, the first request creates a `BulkChange`. Each later request processes another batch of the tasks.
 """
@@ -12,7 +12,7 @@ from uuid import UUID
 from django.http import HttpRequest
 
 from django_dhara.api import decision, filters, schemas, scope
-from django_dhara.api.access import CANCEL, CHANGE, RETRY, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CANCEL, CHANGE, RETRY, RUN_NOW, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem, unavailable_error
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
@@ -24,7 +24,7 @@ from django_dhara.telemetry import log_lines
 
 _TAG = "changes"
 #: The access that is required to continue or stop a bulk change, for each operation.
-_VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY}
+_VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY, "run_now": RUN_NOW}
 
 
 @endpoint("POST", "/tasks/cancel", tag=_TAG, needs=CANCEL)
@@ -45,6 +45,12 @@ def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> sche
     return _start_change(request, "revive", selection, selection.status)
 
 
+@endpoint("POST", "/tasks/run-now", tag=_TAG, needs=RUN_NOW)
+def run_tasks_now(request: HttpRequest, selection: schemas.RunNowSelection) -> schemas.Change:
+    """Make all matching tasks due that are scheduled for later. Call the `continue` endpoint until `more` is false."""
+    return _start_change(request, "run_now", selection, selection.status or "PENDING,HELD")
+
+
 def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status: str) -> schemas.Change:
     backend, caller = scope.backend(selection.backend), get_caller(request)
     alias = backend.settings.database
@@ -52,8 +58,9 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
     queues = filters.split_names(selection.queue, "queue") if selection.queue else []
     if task_search is None or not all(decision.allows(caller, queue) for queue in queues):
         raise Problem("forbidden", f"This token is not valid for the queue {selection.queue!r}.", field="queue")
+    arguments = selection.model_dump(include={"spread"}, exclude_none=True)
     with scope.time_limited_transaction(alias):
-        change = bulk.create(alias, verb, task_search, reason="By the API", user_name=caller.name)
+        change = bulk.create(alias, verb, task_search, arguments, reason="By the API", user_name=caller.name)
     log_lines.API_BULK_BEGUN.log(caller=caller.name, change_id=change.pk, verb=verb, search=change.search)
     return _run_step(alias, change, caller)
 
@@ -135,6 +142,7 @@ def _serialize_change(change: BulkChange) -> schemas.Change:
         verb="retry" if change.verb == "revive" else change.verb,
         search=change.search,
         counts=counts,
+        spread=change.spread,
         more=change.finished_at is None and change.stopped_at is None,
         begun_by=change.user_name,
         begun_at=change.created_at,

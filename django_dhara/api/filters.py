@@ -63,7 +63,7 @@ def _search_terms(
     if query.has_warnings is not None:
         yield Term("warning", (Value("any"),), negated=not query.has_warnings)
     if status is not None:
-        yield Term("state", (Value(status.lower()),))
+        yield Term("state", tuple(map(Value, status.lower().split(","))))
     if query.created_after is not None:
         yield _exact_term("after", query.created_after.isoformat())
     if query.created_before is not None:

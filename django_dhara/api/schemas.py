@@ -26,6 +26,7 @@ from django_dhara.durations import SMALLEST_TIMESTAMP
 from django_dhara.encoding import user_text
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
+from django_dhara.operate.tasks import parse_spread
 from django_dhara.states import State
 from django_dhara.tasks.after import When
 from django_dhara.tasks.options import MAX_DELAY, check_queue
@@ -89,13 +90,15 @@ def _format_with_offset(value: datetime) -> str:
     return aware_value.isoformat()
 
 
-_TIME = {"type": "string", "format": "date-time"}
+_TIME, _TEXT = {"type": "string", "format": "date-time"}, {"type": "string"}
 #: A timestamp in a request. It must include a UTC offset.
 Moment = Annotated[datetime, BeforeValidator(_parse_datetime), WithJsonSchema(_TIME)]
 #: A timestamp in a request, or a number of seconds from now.
 Deadline = Annotated[
     datetime | timedelta, BeforeValidator(_parse_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
 ]
+Spread = Annotated[float, BeforeValidator(parse_spread), WithJsonSchema({"anyOf": [{"type": "number"}, _TEXT]})]
+_SPREAD = "Make the tasks due one by one over this duration: seconds, or text such as `10m`."
 TaskId = Annotated[UUID, BeforeValidator(_parse_task_id)]
 #: A timestamp in a response. It always includes a UTC offset.
 Timestamp = Annotated[datetime, PlainSerializer(_format_with_offset, return_type=str), WithJsonSchema(_TIME)]
@@ -195,6 +198,12 @@ class CancelSelection(Selection):
 
 class RetrySelection(Selection):
     status: Literal["DEAD", "CANCELED"]
+    spread: Spread | None = Field(None, description=_SPREAD)
+
+
+class RunNowSelection(Selection):
+    status: Literal["PENDING", "HELD"] | None = Field(None, description="Defaults to both.")
+    spread: Spread | None = Field(None, description=_SPREAD)
 
 
 class BackendQuery(BaseModel):
@@ -368,13 +377,14 @@ class Change(WithWarnings):
     """The progress of a bulk change, which applies an operation to all tasks that match a search."""
 
     id: UUID
-    verb: str = Field(description="The operation: `cancel` or `retry`. The admin can also start other operations.")
+    verb: str = Field(description="The operation: `cancel`, `retry` or `run_now`. The admin can start others, too.")
     search: str = Field(description="The selected tasks, as a query in the admin's search syntax.")
     counts: dict[str, int] = Field(
-        description="The number of tasks with each outcome. canceled, requested, retried: the task was changed. "
-        "refused: its status did not allow the change. busy: another transaction had locked it. missing: it had been "
-        "deleted."
+        description="The number of tasks with each outcome. canceled, requested, retried, hastened: the task was "
+        "changed. refused: its status did not allow the change. busy: another transaction had locked it. missing: it "
+        "had been deleted."
     )
+    spread: float = Field(0, description="In seconds.")
     more: bool = Field(description="True if the change has not finished and must be continued.")
     begun_by: str
     begun_at: Timestamp

@@ -37,10 +37,10 @@ WHERE id = ANY (ARRAY(
 RETURNING id
 """
 #: SQL condition: this task was also revived. The check relies on the fact that reviving a task sets its `run_at` to the
-#: time of that statement.
+#: time of that statement, or up to `spread` seconds later.
 _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
     %(since)s::timestamptz, (SELECT run_at FROM dhara_task WHERE id = (%(id)s::uuid[])[1])
-) AND statement_timestamp(), false)"""
+) AND statement_timestamp() + make_interval(secs => %(spread)s), false)"""
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
@@ -54,14 +54,16 @@ def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[U
     execute(_WAIT_AGAIN.format(applies="true"), {"id": array([*revived, *unfinished]), "is_revived": array(is_revived)})
 
 
-def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime | None = None) -> None:
+def wait_for_revived(
+    execute: Execute, revived: Sequence[UUID], since: datetime | None = None, spread: float = 0
+) -> None:
     """Put pending tasks back on hold if they were revived together with tasks that they depend on.
 
     Args:
         revived: tasks that one statement of this transaction has revived.
-        since: also hold dependent tasks that were revived at or after this time.
+        since: also hold dependent tasks that were revived at or after this time, and spread over `spread` seconds.
     """
-    parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since}
+    parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since, "spread": spread}
     execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)
 
 

@@ -45,6 +45,11 @@ class BulkChange(models.Model):
     def __str__(self) -> str:
         return f"{self.verb} {self.search}"
 
+    @property
+    def spread(self) -> float:
+        """The seconds over which the tasks are spread, or 0."""
+        return float(self.arguments.get("spread", {}).get("seconds", 0))
+
 
 class Token(models.Model):
     """A bearer token for the HTTP API. Only its hash is stored."""

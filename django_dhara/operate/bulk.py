@@ -15,6 +15,7 @@ from typing import cast
 from uuid import UUID
 
 from django.db import transaction
+from django.db.models import Q
 from django.db.models.functions import Now
 
 from django_dhara import search
@@ -35,6 +36,11 @@ SEARCH_SIZE = 5000
 BATCH_SIZE = 500
 #: The time budget of one call to `step()`, in seconds. No new statement is started once it is used up.
 STEP_SECONDS = 0.5
+#: The timeout for counting the tasks to spread.
+COUNT_SECONDS = 10.0
+#: The tasks that a spread applies to. Each term is the condition of an index, so that a count need not read the table.
+_IS_QUEUED = Q(Q(lost=0) | Q(lost__gt=0), state="PENDING") | Q(Q(awaits=None) | Q(awaits__isnull=False), state="HELD")
+_CHANGED_BY = {"revive": Q(state__in=REVIVABLE, finished_at__isnull=False), "run_now": _IS_QUEUED & Q(run_at__gt=Now())}
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
 REFUSED, BUSY, MISSING = "refused", "busy", "missing"
@@ -60,6 +66,7 @@ def create(
 
     Raises:
         ValueError: an argument is not valid.
+        TooSlow: the tasks to spread cannot be counted in time.
     """
     cleaned_arguments = tasks.check_arguments(verb, arguments or {})
     with transaction.atomic(using=alias):
@@ -70,7 +77,11 @@ def create(
         change.search = str(resolve_ids(asked, alias).at(change.created_at))
         newest_id = Task.objects.using(alias).order_by("-id").values_list("id", flat=True).first()
         change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
-        change.save(using=alias, update_fields=["search", "cursor"])
+        if change.spread:
+            found = conditions(search.parse(change.search, is_kept=True), alias, change.created_at) & _CHANGED_BY[verb]
+            with sql.time_limit(alias, COUNT_SECONDS):
+                change.arguments["spread"]["total"] = Task.objects.using(alias).filter(found).count()
+        change.save(using=alias, update_fields=["search", "cursor", "arguments"])
     return change
 
 
@@ -113,7 +124,7 @@ def _advance(
             tally = tasks.change(cast("tasks.Verb", change.verb), ids, database=alias, **change.arguments)
             if revived_ids := tally.changed.get("revived"):
                 # An earlier batch may already have revived tasks that depend on the tasks in this batch.
-                wait_for_revived(sql.on(alias), revived_ids, since=change.created_at)
+                wait_for_revived(sql.on(alias), revived_ids, since=change.created_at, spread=change.spread)
                 wait_for_earlier(sql.on(alias), revived_ids, since=change.created_at)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
@@ -125,7 +136,7 @@ def _advance(
     change.changed_at = Now()
     if change.cursor is None:
         change.finished_at = Now()
-    change.save(using=alias, update_fields=["counts", "looked_at", "cursor", "changed_at", "finished_at"])
+    change.save(using=alias, update_fields=["arguments", "counts", "looked_at", "cursor", "changed_at", "finished_at"])
 
 
 def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequence[UUID], UUID | None]]:

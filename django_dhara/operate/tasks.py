@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
@@ -21,6 +21,7 @@ from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
+from django_dhara.durations import to_seconds
 from django_dhara.encoding.ids import new_id
 from django_dhara.flows.groups import Group, find_ends, read_groups
 from django_dhara.signals import calls_user_code, has_active_receivers, task_committed
@@ -54,6 +55,8 @@ Target: TypeAlias = "TaskResult | models.Task | DjangoTask | str | UUID"
 
 #: The longest delay for `snooze`: ten years, in seconds.
 MAX_SNOOZE = 10 * 365 * 86_400.0
+#: The operations that can spread their tasks over a duration, and its maximum in seconds.
+SPREAD_VERBS, MAX_SPREAD = ("revive", "run_now"), 30 * 86_400
 
 
 @overload
@@ -251,7 +254,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         database: the alias in DATABASES that stores the tasks.
         wait: wait for locked rows, instead of counting them as busy.
         arguments: `queue` for change_queue, `priority` for change_priority, `seconds` for snooze, `step` for
-            retry_from and skip_sleep.
+            retry_from and skip_sleep, and optionally `spread` for revive and run_now.
 
     Raises:
         ValueError: an argument is missing, unknown or not valid; see `check_arguments`.
@@ -260,13 +263,14 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
     from django_dhara.operate import transitions
 
     cleaned_arguments = check_arguments(verb, arguments)
+    plan: Any = cleaned_arguments.pop("spread", {})
     if verb == "change_queue":
         cleaned_arguments["without"] = _backends_without_queue(str(cleaned_arguments["queue"]))
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": transitions.cancel_all,
         "revive": transitions.revive_all,
         "retry_from": partial(_retry_all_from, database),
-        "run_now": transitions.run_now_all,
+        "run_now": partial(transitions.run_now_all, within=plan.get("seconds", 0.0)),
         "skip_sleep": transitions.skip_sleep_all,
         "copy": lambda execute, ids, wait: transitions.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait),
         "change_queue": transitions.change_queue_all,
@@ -274,9 +278,11 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "snooze": transitions.snooze_all,
         "delete": transitions.delete_all,
     }
-    # These two operations need a transaction to keep their locks from one statement to the next.
-    with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
+    # These operations need a transaction to keep their locks from one statement to the next.
+    with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") or plan else nullcontext():
         tally = verbs[verb](sql.on(database), ids, wait=wait, **cleaned_arguments)
+        for changed_ids in tally.changed.values() if plan else ():
+            transitions.spread_all(sql.on(database), changed_ids, plan, may_delay=verb == "revive")
     _follow_up_at_commit(database, tally)
     return tally
 
@@ -302,6 +308,9 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
     Raises:
         ValueError: an argument is missing, unknown or invalid, such as a queue that no backend has.
     """
+    if verb in SPREAD_VERBS and set(arguments) == {"spread"}:  # it becomes the plan of `transitions.spread_all()`
+        plan = given if isinstance(given := arguments["spread"], dict) else {"seconds": parse_spread(given)}
+        return {"spread": plan} if plan["seconds"] else {}
     checks: Mapping[str, tuple[str, Callable[[object], object]]] = {
         "change_queue": ("queue", _clean_queue),
         "change_priority": ("priority", _clean_priority),
@@ -313,6 +322,17 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
     if set(arguments) != ({name} if check else set()):
         raise ValueError(f"{verb} takes {name or 'no argument'}, not {', '.join(sorted(arguments)) or 'nothing'}.")
     return {name: check(arguments[name])} if check else {}
+
+
+def parse_spread(value: object) -> float:
+    """Convert a number of seconds, a timedelta or text such as "10m" to seconds, or raise ValueError."""
+    from django_dhara.encoding.user_text import read_duration
+
+    with suppress(ValueError, OverflowError):
+        seconds = to_seconds(read_duration(value.strip()) if isinstance(value, str) else value)
+        if 0 <= seconds <= MAX_SPREAD:
+            return round(seconds, 3)
+    raise ValueError(f"the spread must be a duration of up to 30 days, such as 10m or 2h, not {value!r:.60}.")
 
 
 def _clean_queue(queue: object) -> str:

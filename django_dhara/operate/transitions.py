@@ -107,9 +107,18 @@ SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND NOT ({IS_UNRESOLVE
 
 _RUN_NOW = f"""/* dhara:run_now */
 WITH {_held_cte(_IS_SCHEDULED)}
-UPDATE dhara_task AS task SET run_at = statement_timestamp()
+UPDATE dhara_task AS task SET run_at = least(run_at, statement_timestamp() + make_interval(secs => %(within)s))
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
+"""
+
+#: Tasks that expire soon are spread over the first half of the time that they have left.
+_SPREAD = """/* dhara:spread */
+UPDATE dhara_task AS task SET run_at = least(
+    CASE WHEN NOT %(may_delay)s THEN run_at END,
+    statement_timestamp() + (to_timestamp(%(end)s + (nr - 1) * %(gap)s) - statement_timestamp()) * least(1, CASE
+        WHEN started_at IS NULL THEN abs(date_part('epoch', expires_at - statement_timestamp())) / 2 / %(seconds)s END))
+FROM unnest(%(id)s::uuid[]) WITH ORDINALITY AS given(id, nr) WHERE task.id = ANY (ARRAY[given.id])
 """
 
 _IS_SLEEP = "kind = 'SLEEP' AND name = %(step)s AND step.state = 'OPEN' AND deadline > statement_timestamp()"
@@ -230,9 +239,24 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     return tally
 
 
-def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """Like `run_now`, but for many tasks. See `cancel_all` for `wait`."""
-    return _apply_change(execute, _RUN_NOW, list(ids), _IS_SCHEDULED, wait=wait)
+def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False, within: float = 0.0) -> Tally:
+    """Like `run_now`, but for many tasks, which become due `within` that many seconds. See `cancel_all` for `wait`."""
+    return _apply_change(execute, _RUN_NOW, list(ids), _IS_SCHEDULED, wait=wait, within=within)
+
+
+def spread_all(execute: Execute, ids: Sequence[UUID], plan: dict[str, float], *, may_delay: bool) -> None:
+    """Make tasks that this transaction has locked due one by one over `plan["seconds"]`, oldest first.
+
+    If they are one of several batches, newest first, `plan` needs the "total" number of tasks, and is updated for the
+    next batch. The remaining tasks share the time until the "end" that is still free, which keeps their order. If that
+    would more than double their pace, as after an interruption, they take longer instead.
+    """
+    [[now]] = execute("SELECT date_part('epoch', statement_timestamp())", {})
+    total, done = max(plan.get("total", 0), len(ids)), plan.get("done", 0)
+    left = max(total - done, len(ids))
+    gap = max((plan.get("end", now + plan["seconds"]) - now) / left, plan["seconds"] / total / 2)
+    plan.update(done=done + len(ids), end=now + gap * (left - len(ids)))
+    execute(_SPREAD, {**plan, "id": sorted(ids), "gap": gap, "may_delay": may_delay})
 
 
 def skip_sleep_all(execute: Execute, ids: Sequence[UUID], *, step: str, wait: bool = False) -> Tally:

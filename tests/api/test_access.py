@@ -239,6 +239,7 @@ LOGGED = {
     "send_keyed_message": ("api.changed", {"verb": "send", "answer": "sent", "task_id": "pending"}),
     "cancel_tasks": ("api.bulk_begun", {"verb": "cancel"}),
     "retry_tasks": ("api.bulk_begun", {"verb": "revive"}),
+    "run_tasks_now": ("api.bulk_begun", {"verb": "run_now"}),
     "continue_change": None,
     "stop_change": ("api.bulk_stopped", {"change_id": "change"}),
     "pause_queue": ("api.queue_changed", {"verb": "pause", "queue": "mail"}),

@@ -42,7 +42,7 @@ DECISIONS = {
     **dict.fromkeys(("get_flow", "cancel_flow", "retry_flow", "delete_flow"), (None, 404)),
     **dict.fromkeys(("get_schedule", "remove_schedule", "run_schedule"), (None, 404)),
     **dict.fromkeys(("pause_schedule", "resume_schedule", "pause_queue", "resume_queue"), (None, 404)),
-    **dict.fromkeys(("list_tasks", "cancel_tasks", "retry_tasks", "list_schedules"), (None, EMPTY)),
+    **dict.fromkeys(("list_tasks", "cancel_tasks", "retry_tasks", "run_tasks_now", "list_schedules"), (None, EMPTY)),
     **dict.fromkeys(("list_topics", "list_events", "list_queues", "list_workers", "get_stats"), (None, EMPTY)),
     # The bulk change in the `scene` fixture was started by another caller.
     **dict.fromkeys(("get_change", "continue_change", "stop_change"), (404, 404)),
@@ -121,7 +121,7 @@ def test_no_route_changes_anything_without_the_decision(site, name, monkeypatch)
     monkeypatch.setattr(decision, "allows", lambda caller, subject: False)
     response, changed = tried(Api(a_secret(queues=OWN)), name, site)
     assert response.status_code in (403, 404, 503)
-    assert changed <= ({"BulkChange"} if name in ("cancel_tasks", "retry_tasks") else set())
+    assert changed <= ({"BulkChange"} if name in ("cancel_tasks", "retry_tasks", "run_tasks_now") else set())
 
 
 #: Routes that have a button in the admin, each with its model and the admin's permission check.

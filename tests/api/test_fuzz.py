@@ -102,7 +102,9 @@ def test_any_typed_argument(caller, value):
 
 
 @fuzzed
-@given(body=bodies, name=st.sampled_from(["enqueue_task", "enqueue_tasks", "cancel_tasks", "retry_tasks"]))
+@given(
+    body=bodies, name=st.sampled_from(["enqueue_task", "enqueue_tasks", "cancel_tasks", "retry_tasks", "run_tasks_now"])
+)
 def test_almost_right_bodies(caller, body, name):
     before = rows()
     try:

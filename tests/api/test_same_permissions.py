@@ -31,6 +31,7 @@ FORMS = {
     "correct_task": ("task/{dead}/correct/", {"argument-a": "2"}),
     "correct_from_step": ("task/{dead}/correct/", {"argument-a": "2", "from_step": "ship"}),
     "cancel_tasks": ("task/", {"action": "cancel", "_selected_action": "{pending}"}),
+    "run_tasks_now": ("task/", {"action": "run_now", "_selected_action": "{pending}"}),
     "retry_tasks": ("task/", {"action": "retry", "_selected_action": "{dead}"}),
     "continue_change": ("bulkchange/{change}/step/", {}),
     "stop_change": ("bulkchange/{change}/stop/", {}),

@@ -38,6 +38,7 @@ from tests.chaos.mixed.capabilities import (
     schedules,
     sessions,
     shards,
+    spreads,
     tenants,
     tidiness,
     timeouts,
@@ -548,6 +549,11 @@ def a_run_that_is_ending_sleeps_after_a_skip(s, wrong):
 def run_now_is_forgotten(s, wrong):
     s.add("a", wakeups.ship_when_paid).start("a").note("woken", id="a")
     s.change("a", "PENDING", run_at=s.t + wrong * wakeups.DAY)
+
+
+@breaks(spreads.a_spread_delays_no_task_too_long)
+def a_spread_delays_a_retry(s, wrong):
+    s.add("a", columns={"run_at": 0.5}).change("a", verb="run_now").change("a", verb="spread", run_at=0.4 + wrong)
 
 
 @breaks(operations.cancel_does_what_it_answers)

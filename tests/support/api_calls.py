@@ -30,6 +30,7 @@ CALLS = {
     "correct_task": ("POST", "/tasks/{dead}/correct", CORRECTION, "operate enqueue", ["view_task", "enqueue_task"]),
     "cancel_tasks": ("POST", "/tasks/cancel", {"status": "PENDING"}, "operate", ["view_task", "cancel_task"]),
     "retry_tasks": ("POST", "/tasks/retry", {"status": "DEAD"}, "operate", ["view_task", "revive_task"]),
+    "run_tasks_now": ("POST", "/tasks/run-now", {"spread": "10m"}, "operate", ["view_task", "run_task_now"]),
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
     "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
     "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
@@ -88,7 +89,7 @@ def scene(db):
     ledger = Override(backend="default", name=LEDGER.name, number=2, paused_at=Now())
     function = Override(backend="default", name=render.module_path, is_function=True, paused_at=Now())
     Override.objects.bulk_create([ledger, function])
-    pending, dead = a_task(idempotency_key="scene"), a_task(State.DEAD)
+    pending, dead = a_task(idempotency_key="scene", run_at=ahead(60)), a_task(State.DEAD)
     a_step(pending, "nap", "SLEEP", "OPEN", deadline=ahead(3600))
     a_step(dead, "ship", state="FAILED")
     change = bulk.create("default", "cancel", search.parse("state:pending"))

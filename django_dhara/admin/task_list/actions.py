@@ -29,6 +29,7 @@ from django_dhara.admin.task_list.copies import UnexpectedRepeat, describe_copyi
 from django_dhara.admin.task_list.operations import BUTTONS, VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.task_page.step_list import confirmation_context
 from django_dhara.admin.text import missing_task_message, state_badge, visible
+from django_dhara.encoding.user_text import either
 from django_dhara.models.tasks import Task
 from django_dhara.operate import fleet, handlers, tasks
 from django_dhara.search.state_words import SHOWN_STATES, shown_state, stored_state
@@ -110,14 +111,17 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "search": visible(query),
         }
         requested_change, errors = parse_requested_change(request, verb)
-        if requested_change is None:
-            if verb.is_retry:
-                found = handlers.handlers_of_matches(alias, query)
-                context |= {"handlers": show_handlers(alias, found), **repeat_warnings(alias, found.matches)}
-            return self._render_confirmation(request, verb, context, errors)
-        change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
-        self._warn_if_no_workers(request, requested_change, alias)
-        return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
+        try:
+            if requested_change is not None:
+                change = bulk_changes.start_bulk_change(request, alias, requested_change, query)
+                self._warn_if_no_workers(request, requested_change, alias)
+                return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
+        except databases.TooSlow:
+            errors = [_("Nothing was changed, because counting the tasks took too long. Narrow the search.")]
+        if verb.is_retry:
+            found = handlers.handlers_of_matches(alias, query)
+            context |= {"handlers": show_handlers(alias, found), **repeat_warnings(alias, found.matches)}
+        return self._render_confirmation(request, verb, context, errors)
 
     def _perform(
         self, request: HttpRequest, requested_change: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
@@ -201,6 +205,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "errors": errors,
             "argument": visible(request.POST.get("argument", "")),
             "reason": visible(request.POST.get("reason", "")),
+            "can_spread": verb.change in tasks.SPREAD_VERBS,
             "queues": _suggested_queues(databases.selected_alias(request)) if verb is operations.CHANGE_QUEUE else (),
             "action": current_url,
             "back": _safe_return_url(request) or current_url,
@@ -262,6 +267,10 @@ def parse_requested_change(
 def _parse_argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
     text = request.POST.get("argument", "")
     text = text if verb.argument == "step" else text.strip()  # a step's name may begin or end with a space
+    if text and verb.change in tasks.SPREAD_VERBS:
+        if text.isdecimal() and text.strip("0"):  # the user may mean minutes
+            raise either(text, f"{text[:60]}s", f"{text[:60]}m")
+        return {"spread": text}
     if verb.argument != "seconds":
         return {verb.argument: text} if verb.argument else {}
     try:

@@ -351,7 +351,7 @@ def action_label(change: Any) -> str:
 
 def result_summary(change: Any) -> str:
     verb = _ACTIONS_BY_CHANGE.get(change.verb)
-    return operations.format_summary(verb, change.counts) if verb else str(change.counts)
+    return operations.format_summary(verb, change.counts, change.spread) if verb else str(change.counts)
 
 
 def detail_rows(change: Any) -> Any:

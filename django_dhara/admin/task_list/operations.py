@@ -12,11 +12,12 @@ from django.contrib.admin.models import CHANGE, DELETION, LogEntry
 from django.db import transaction
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
-from django.utils.translation import ngettext, ngettext_lazy
+from django.utils.translation import ngettext, ngettext_lazy, override
 
 from django_dhara.admin.task_list.copies import refuse_repeats
 from django_dhara.admin.text import format_number, visible
 from django_dhara.database import sql
+from django_dhara.humanize import format_duration
 from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
@@ -34,6 +35,7 @@ _BUSY = ngettext_lazy(
     "count",
 )
 _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exist", "count")
+_SPREAD = ngettext_lazy("%(count)s task spread over %(time)s", "%(count)s tasks spread over %(time)s", "count")
 
 
 class TaskAction(NamedTuple):
@@ -287,7 +289,7 @@ class RequestedChange(NamedTuple):
 
 
 def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
-    """Apply a requested change to the given tasks, in chunks.
+    """Apply a requested change to the given tasks, in chunks unless they are spread.
 
     Each chunk is changed and logged in a single transaction.
 
@@ -301,7 +303,7 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
     """
     counts = Counter({bulk.MISSING: missing})
     copies: dict[UUID, UUID] = {}
-    for chunk in sql.chunks(ids, CHUNK_SIZE):
+    for chunk in [ids] if "spread" in wish.arguments else sql.chunks(ids, CHUNK_SIZE):
         with transaction.atomic(using=alias):
             deleted_functions = _functions_to_log(wish, alias, chunk)
             waits = current_waits(sql.on(alias), chunk) if wish.verb is RUN_NOW else {}
@@ -315,7 +317,8 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
             copies |= tally.copies
             log_changes(wish, alias, tally, deleted_functions)
     is_complete = not any(counts[result] for result in (bulk.REFUSED, bulk.BUSY, bulk.MISSING, "woken"))
-    return Outcome(format_summary(wish.verb, counts), is_complete, copies, counts[bulk.REFUSED], "discarded" in counts)
+    summary = format_summary(wish.verb, counts, wish.arguments.get("spread", {}).get("seconds", 0))
+    return Outcome(summary, is_complete, copies, counts[bulk.REFUSED], "discarded" in counts)
 
 
 def _functions_to_log(requested_change: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
@@ -355,22 +358,25 @@ def log_message(wish: RequestedChange, answer: str) -> str:
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
         text %= visible(display_name(str(wish.arguments[wish.verb.argument])))
+    if plan := wish.arguments.get("spread"):
+        text += f" Spread over {override('en')(format_duration)(plan['seconds'])}."
     return f"{text} {visible(wish.reason)}" if wish.reason else text
 
 
-def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
+def format_summary(verb: TaskAction, counts: Mapping[str, int], spread: float = 0.0) -> str:
     """Summarize the result of an action in one sentence, such as "12 tasks canceled, 3 had already finished"."""
     templates = {result: template for result, (template, _log_message) in verb.answers.items()}
+    templates |= {result: _SPREAD for result in ("revived", "hastened") if spread and result in templates}
     results = [result for result in templates if counts.get(result)] or list(templates)[:1]
     skipped = {bulk.REFUSED: verb.refused, bulk.BUSY: _BUSY, bulk.MISSING: _MISSING}
-    parts = [_with_count(templates[result], counts.get(result, 0)) for result in results]
+    parts = [_with_count(templates[result], counts.get(result, 0), time=format_duration(spread)) for result in results]
     parts += [_with_count(template, counts[name]) for name, template in skipped.items() if counts.get(name)]
     return ", ".join(parts) + "."
 
 
-def _with_count(template: Any, count: int) -> str:
+def _with_count(template: Any, count: int, **values: str) -> str:
     """Insert a count into a pluralized message, in the user's number format."""
-    return str(template % {"count": count}).replace(str(count), format_number(count), 1)
+    return str(template % {"count": count, **values}).replace(str(count), format_number(count), 1)
 
 
 def confirmation_question(verb: TaskAction, count: int, shown: str = "") -> str:

@@ -17,7 +17,7 @@ WAITING, FAILED = ("PENDING", "HELD"), ("DEAD", "CANCELED")
 
 
 @contextmanager
-def _picking(operator, states, most=1, **where):
+def picking(operator, states, most=1, **where):
     """The ids of some tasks, which other operators may have picked, too. They may be gone by now."""
     ids = [str(id_) for id_ in operator.tasks.filter(state__in=states, **where).values_list("id", flat=True)[:most]]
     with suppress(TaskResultDoesNotExist), operator.maybe_transaction():
@@ -26,14 +26,14 @@ def _picking(operator, states, most=1, **where):
 
 @action("operator", 3)
 def cancel_tasks(operator):
-    with _picking(operator, operator.draw.choice([WAITING, ["RUNNING"]]), operator.draw.choice([1, 1, 3])) as ids:
+    with picking(operator, operator.draw.choice([WAITING, ["RUNNING"]]), operator.draw.choice([1, 1, 3])) as ids:
         for id_, answer in zip(ids, cancel(ids), strict=True):
             note("cancel", id=id_, answer=answer)
 
 
 @action("operator", 4)
 def revive_task(operator):
-    with _picking(operator, operator.draw.choice([["DEAD"], FAILED])) as ids:
+    with picking(operator, operator.draw.choice([["DEAD"], FAILED])) as ids:
         for id_ in ids:
             revive(id_)
 
@@ -41,14 +41,14 @@ def revive_task(operator):
 @action("operator", 3)
 def delete_tasks(operator):
     """Delete tasks in the same way as the admin and the API."""
-    with _picking(operator, operator.draw.choice([["DEAD"], FINAL]), operator.draw.choice([1, 5])) as ids:
+    with picking(operator, operator.draw.choice([["DEAD"], FINAL]), operator.draw.choice([1, 5])) as ids:
         tally = change("delete", ids, database="default", wait=len(ids) == 1)
         note("delete", count=len(tally.changed.get("deleted", ())))
 
 
 @action("operator", 1)
 def revive_flow(operator):
-    with _picking(operator, FAILED) as ids:
+    with picking(operator, FAILED) as ids:
         for id_ in ids:
             note("flow", verb="revive", count=Flow(id_).revive())
 
@@ -56,7 +56,7 @@ def revive_flow(operator):
 @action("operator", 3)
 def cancel_flow(operator):
     """Cancel a flow, then maybe revive or delete it. Most would be pruned before another operator found them."""
-    with suppress(ValueError), _picking(operator, ["HELD"], awaits__isnull=False) as ids:
+    with suppress(ValueError), picking(operator, ["HELD"], awaits__isnull=False) as ids:
         for flow in map(Flow, ids):
             note("flow", verb="cancel", count=flow.cancel())
             if verb := operator.draw.choice(["revive", "delete", "delete", None]):
@@ -66,7 +66,7 @@ def cancel_flow(operator):
 @action("operator", 2)
 def delete_flow(operator):
     """A flow with tasks that have not ended is refused with a ValueError."""
-    with suppress(ValueError), _picking(operator, FINAL) as ids:
+    with suppress(ValueError), picking(operator, FINAL) as ids:
         for id_ in ids:
             note("flow", verb="delete", count=Flow(id_).delete())
 

@@ -1,0 +1,53 @@
+"""A worker starts the tasks of a spread at their times."""
+
+from datetime import timedelta
+
+import pytest
+
+from django_dhara import Limit, task
+from django_dhara.models import Task
+from django_dhara.operate.tasks import change
+from tests.operate.test_spread import VERBS, begin, finish
+from tests.support.stepped.world import HOUR, MINUTE, row
+
+
+@task
+def plain():
+    pass
+
+
+@task(limits=Limit(5))
+def limited():
+    pass
+
+
+@task(limits=Limit(1, fifo=True))
+def in_order():
+    pass
+
+
+@task(takes_context=True)
+def sleepy(context):
+    context.sleep("nap", HOUR)
+
+
+@VERBS
+@pytest.mark.parametrize("function", [plain, limited, in_order], ids=lambda function: function.name)
+def test_a_worker_starts_each_task_at_its_time(world, verb, function):
+    results = [function.using(run_after=world.time + timedelta(hours=1)).enqueue() for _ in range(4)]
+    if verb == "revive":
+        change("cancel", [*Task.objects.values_list("id", flat=True)], database="default")
+    world.start()
+    began = world.time
+    finish(begin(verb, "2m"), 3)
+    world.run(2 * MINUTE, step=0.5)
+    assert [(row(each).started_at - began).total_seconds() // 10 for each in results] == [0, 3, 6, 9]
+
+
+def test_a_sleeping_task_goes_on_sleeping(world):
+    results = [sleepy.enqueue() for _ in range(2)]
+    world.start()
+    world.run(5, step=1)
+    finish(begin("run_now", 20))
+    world.run(30, step=1)
+    assert [(row(each).state, row(each).lease) for each in results] == [("PENDING", 2)] * 2
