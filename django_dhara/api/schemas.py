@@ -399,7 +399,7 @@ class Queue(BaseModel):
     paused_at: Timestamp | None
     ready: int = Field(description="Tasks that are due. They are counted even if the queue is paused.")
     scheduled: int = Field(description="Tasks that are not due yet, including those at a sleep, a message or a call.")
-    retrying: int = Field(description="Scheduled tasks that are waiting to be retried.")
+    retrying: int = Field(description="Scheduled tasks that are waiting to be retried. Limited ones are `in_line`.")
     running: int
     suspects: int = Field(
         description="PENDING tasks that were running when a worker died. No other count includes them."

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import datetime
 
 from django_dhara.doctor import queues
@@ -74,9 +75,11 @@ def _build_finding(problem: HeldProblem, now: datetime) -> Finding:
     name, depth = problem.limit or problem.function or problem.queue, problem.depth
     seconds = (now - (depth.since or now)).total_seconds()
     description = f"{name}, for {format_duration(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
+    kind = _PROBLEM_TYPES[problem.reason]
+    if problem.oldest:
+        kind = replace(kind, why="With fifo=True, no task overtakes an older one.", remedy="Fix or cancel that task.")
+        description += f", behind the older task {problem.oldest.function} {problem.oldest.id}"
     details = {"backend": problem.backend, "queue": problem.queue, "function": problem.function, "limit": problem.limit}
     if problem.reason == "pause_forgotten":
         details["subject"] = shlex.join(["--limit" if problem.limit else "--function", name])
-    return _PROBLEM_TYPES[problem.reason].finding(
-        description + f" ({problem.note})" * bool(problem.note), number=depth.number, **details
-    )
+    return kind.finding(description + f" ({problem.note})" * bool(problem.note), number=depth.number, **details)

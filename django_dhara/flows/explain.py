@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db.models.functions import Now
@@ -9,10 +10,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.database import sql
-from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD
+from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
+from django_dhara.database.sql import Execute
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.limits.explain import blocking_reasons
-from django_dhara.models import Queue, Task
+from django_dhara.limits.keys import Lane, split_key
+from django_dhara.limits.rules import Rule, current_rules
+from django_dhara.models import FIRST_KEY, LIMITED, Queue, Task
 
 #: The maximum number of upstream tasks (dependencies) to count.
 MAX_COUNTED = 200_000
@@ -49,7 +53,10 @@ def waits_for(database: str, id_: UUID) -> str | None:
     if task["awaits"]:
         [progress] = sql.on(database)(_UPSTREAMS, {"id": id_})
         return describe_progress(*progress)
-    reasons = blocking_reasons(sql.on(database), task["backend"], task["function"], task["line"] or "")
+    execute, backend, line = sql.on(database), task["backend"], task["line"] or ""
+    reasons = blocking_reasons(execute, backend, task["function"], line)
+    oldest_tasks = find_oldest(execute, backend, current_rules(execute, backend), [line]).values()
+    reasons += [oldest.describe() for oldest in oldest_tasks if oldest.id != id_]
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
         reasons.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
     if task["run_at"] > task["now"]:
@@ -70,3 +77,62 @@ def describe_progress(total: int, done: int, dead: int, function: str) -> str:
     if dead:
         return f"{text}, " + ngettext("%(count)s is dead", "%(count)s are dead", dead) % {"count": format_number(dead)}
     return text
+
+
+class OldestTask(NamedTuple):
+    """The task that all waiting tasks of a `fifo` key are behind. `seconds` is the time until it is due."""
+
+    id: UUID
+    function: str
+    queue: str
+    failed_runs: int
+    seconds: float
+
+    def holds_up(self, lane: Lane) -> bool:
+        """Return whether the lane's tasks would have to wait even with more workers and a higher limit."""
+        return self.failed_runs > 0 or self.seconds > 0 or (self.queue, self.function) != lane[:2]
+
+    def describe(self) -> str:
+        task, attempt = f"{isolate_name(self.function)} {isolate_name(self.id)}", self.failed_runs + 1
+        if not 0 < self.seconds < 365 * 86_400:  # a wait without a timeout is due in the distant future
+            return _("behind the older task %s") % task
+        text = _("behind the older task %(task)s, whose attempt %(attempt)s is due in %(time)s")
+        return text % {"task": task, "attempt": attempt, "time": format_duration(self.seconds)}
+
+
+#: A running retry counts if it has the key's only permit.
+_OLDEST = f"""/* dhara:oldest_of_keys */
+SELECT asked.line, id, function, queue, failures + lost, date_part('epoch', run_at - statement_timestamp())
+FROM unnest(%(lines)s::text[], %(numbers)s::int[]) AS asked(line, number) CROSS JOIN LATERAL (
+    SELECT task.* FROM unnest(ARRAY['HELD', 'RUNNING']) AS wanted(is_it) CROSS JOIN LATERAL (
+        SELECT id, function, queue, failures, lost, run_at, enqueued_at FROM dhara_task
+        WHERE {LIMITED} AND backend = %(backend)s AND state = is_it
+          AND {FIRST_KEY} = split_part(asked.line, E'\\n', 1) || E'\\n' ORDER BY enqueued_at, id LIMIT 1) AS task
+    WHERE is_it = 'HELD' OR (number = 1 AND failures > 0) ORDER BY enqueued_at, id LIMIT 1) AS oldest"""
+
+
+def find_oldest(execute: Execute, backend: str, rules: dict[str, Rule], lines: list[str]) -> dict[str, OldestTask]:
+    """Return the oldest task of the `fifo` key of each of these lines that has such a key."""
+    first_rules = {line: rules.get(split_key(line.partition("\n")[0])[0]) for line in lines}
+    numbers = {line: rule.number for line, rule in first_rules.items() if rule and rule.fifo}
+    parameters = {"backend": backend, "lines": sql.array([*numbers]), "numbers": sql.array([*numbers.values()])}
+    return {line: OldestTask(*row) for line, *row in execute(_OLDEST, parameters)} if numbers else {}
+
+
+#: Visits the 100 nearest upstreams over dead and open links. A part must succeed if its task or set must.
+_DEAD_UPSTREAMS = f"""/* dhara:dead_upstreams */
+SELECT asked.id, dead.id FROM unnest(%(ids)s::uuid[]) AS asked(id) CROSS JOIN LATERAL (
+    WITH RECURSIVE upstream(id, must_succeed) AS (
+        SELECT asked.id, false UNION
+        SELECT upstream_id, CASE WHEN kind = 'PART' THEN must_succeed
+                                 ELSE (SELECT awaits = 'succeeded' FROM dhara_task WHERE id = upstream.id) END
+        FROM upstream, unnest(ARRAY[{DEAD}, {OPEN}]) AS wanted(is_it), LATERAL (
+            SELECT upstream_id, kind FROM dhara_link WHERE status = is_it AND owner_id = upstream.id
+            ORDER BY upstream_id LIMIT 10) AS link WHERE kind IN ('AFTER', 'PART'))
+    SELECT id FROM (SELECT * FROM upstream LIMIT 100) AS few
+    WHERE must_succeed AND (SELECT state = 'DEAD' FROM dhara_task WHERE id = few.id) LIMIT 1) AS dead"""
+
+
+def find_dead_upstreams(execute: Execute, ids: list[UUID]) -> dict[UUID, UUID]:
+    """Return a dead task for each of these tasks that it holds up, directly or through other tasks."""
+    return dict(execute(_DEAD_UPSTREAMS, {"ids": sql.array(ids)})) if ids else {}

@@ -23,7 +23,7 @@ from django_dhara.humanize import (
 from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
-from django_dhara.stats.current import count_not_due
+from django_dhara.stats.current import count_due_in_line, count_not_due
 from django_dhara.stats.limits import LimitState, PausedFunction
 from django_dhara.stats.schedules import ScheduleOverview
 
@@ -100,9 +100,10 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
         }
     if not_due:
         yield "  ".join(f"{state_label(state)} {number}" for state, number in not_due.items())
-    if counts and (counts.in_line or counts.awaiting):
+    in_line, is_capped = count_due_in_line(counts, overview.waiting or ()) if counts else (0, False)
+    if counts and (in_line or counts.awaiting):
         yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
-            "in_line": format_capped_count(counts.in_line, COUNT_LIMIT),
+            "in_line": format_number(in_line) + "+" * is_capped,
             "awaiting": format_capped_count(counts.awaiting, COUNT_LIMIT),
         }
     if history:

@@ -56,6 +56,7 @@ _IS_CONDITIONS = {
 }
 #: The filters for the `is:` values that match HELD tasks.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
+HELD_KINDS["held"] = HELD_KINDS["awaiting"] | Q(run_at__lte=Now())
 
 _TIME_LOOKUPS = {
     "after": "enqueued_at__gte",
@@ -114,7 +115,7 @@ def _match_state(state: str) -> Q:
         return Q(state=state)
     if state == Pending.READY:
         return _IS_CONDITIONS["ready"]
-    return _IS_CONDITIONS["scheduled"] & Q(Exact(shown_state(), state))
+    return Q(state__in=QUEUED, run_at__gt=Now()) & Q(Exact(shown_state(), state))
 
 
 def _match_wait(value: language.Value | None) -> Q:

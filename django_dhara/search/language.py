@@ -309,8 +309,8 @@ FIELDS: Mapping[str, Field] = {
         "is:scheduled",
         gettext_lazy(
             "ready, scheduled, retrying, suspect (was running when a worker died), late (its lease expired), "
-            "stopping, awaiting (waiting for other tasks), in_line (held by a limit), waiting (at a sleep, a message "
-            "or a call)"
+            "stopping, held, awaiting (waiting for other tasks), in_line (held by a limit), waiting (at a sleep, a "
+            "message or a call)"
         ),
     ),
     "waits": Field(_check_text, "waits:paid", gettext_lazy("the name of the sleep, message or call that it waits at")),

@@ -12,11 +12,12 @@ from typing import Literal
 from uuid import UUID
 
 from django.db.models import BooleanField, F, Func, Q, Subquery
+from django.db.models.expressions import RawSQL
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
-from django_dhara.models import Task, TaskQuerySet
+from django_dhara.models import REJOINED, Task, TaskQuerySet
 from django_dhara.search.conditions import (
     HELD_KINDS,
     find_warnings,
@@ -26,7 +27,7 @@ from django_dhara.search.conditions import (
     match_objects,
 )
 from django_dhara.search.language import TEXT, Search, Term, is_id
-from django_dhara.search.state_words import Pending, stored_state
+from django_dhara.search.state_words import NOT_DUE, Pending
 from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 from django_dhara.tasks.scopes import AFTER_SCOPES, SEPARATOR
@@ -191,23 +192,21 @@ def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datet
     return None
 
 
-#: The states that each value of `is:` implies. Values that are not listed imply PENDING.
+#: The states that each value of `is:` and each tab implies. Values that are not listed imply PENDING.
 _IMPLIED_STATES: dict[str, tuple[State, ...]] = {
-    "late": (State.RUNNING,),
-    "stopping": (State.RUNNING,),
-    "retrying": QUEUED,
-    "waiting": QUEUED,
+    **dict.fromkeys(("late", "stopping"), (State.RUNNING,)),
     **dict.fromkeys(HELD_KINDS, (State.HELD,)),
+    **dict.fromkeys(("retrying", "waiting", *NOT_DUE), QUEUED),
+    **{state: (state,) for state in State},
 }
 
 
 def _possible_states(search: Search) -> set[State]:
     """Return the states that a matching task can have."""
     states = set(QUEUED if search.of("waits") else State)
-    for term in search.of("state"):
-        states &= {stored_state(text.upper()) for text in term.texts}
-    for term in search.of("is"):
-        states &= {state for text in term.texts for state in _IMPLIED_STATES.get(text, (State.PENDING,))}
+    for term in (*search.of("state"), *search.of("is")):
+        texts = map(str.upper, term.texts) if term.field == "state" else term.texts
+        states &= {state for text in texts for state in _IMPLIED_STATES.get(text, (State.PENDING,))}
     return states
 
 
@@ -249,12 +248,15 @@ def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, 
 
     Tasks with unmet dependencies have never run, so they cannot match `is:retrying` or `is:waiting`.
     """
+    if any("held" not in term.texts for term in search.of("state")):  # a backlog of new tasks cannot match
+        rejoined = tasks.filter(RawSQL(REJOINED, (), BooleanField())).order_by("backend")  # noqa: S611 - a constant
+        return (_filter_by_queue(search, rejoined),)
     parts = [
         (
-            {"in_line", "retrying", "waiting"},
+            {"held", "in_line", "retrying", "waiting"},
             tasks.in_line().order_by("backend", "queue", "function", "priority", "line"),
         ),
-        ({"awaiting"}, tasks.awaiting().order_by("id")),
+        ({"held", "awaiting"}, tasks.awaiting().order_by("id")),
     ]
     requested_kinds = [set(term.texts) for term in search.of("is")]
     return tuple(

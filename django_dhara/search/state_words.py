@@ -11,7 +11,7 @@ from django_dhara.steps.waiting import CURRENT_WAIT
 
 
 class Pending(TextChoices):
-    """The names under which a PENDING task is shown. Exactly one of them applies."""
+    """The names under which a PENDING task is shown. All but READY also apply to a limited task that is not due."""
 
     READY = "READY", _("Ready")
     SCHEDULED = "SCHEDULED", _("Scheduled")
@@ -19,11 +19,13 @@ class Pending(TextChoices):
     WAITING = "WAITING", _("Waiting")
 
 
+NOT_DUE = (Pending.SCHEDULED, Pending.RETRYING, Pending.WAITING)
 #: The states that badges, tabs and counts show.
 SHOWN_STATES: tuple[Pending | State, ...] = (*Pending, *(state for state in State if state != State.PENDING))
 #: SQL for the one that a row of `dhara_task` is in. PostgreSQL overestimates its cost, so turn `jit` off for many rows.
-SHOWN_STATE = f"""CASE WHEN dhara_task.state <> 'PENDING' THEN dhara_task.state
-    WHEN dhara_task.run_at <= statement_timestamp() THEN 'READY'
+SHOWN_STATE = f"""CASE
+    WHEN dhara_task.state NOT IN ('PENDING', 'HELD') OR dhara_task.awaits IS NOT NULL THEN dhara_task.state
+    WHEN dhara_task.run_at <= statement_timestamp() THEN replace(dhara_task.state, 'PENDING', 'READY')
     WHEN dhara_task.snoozed > 0 AND (SELECT true {CURRENT_WAIT}) THEN 'WAITING'
     WHEN dhara_task.failures > 0 THEN 'RETRYING' ELSE 'SCHEDULED' END"""
 
@@ -41,7 +43,7 @@ def state_label(state: str) -> str:
 
 
 #: The values that the `is:` field accepts.
-KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line", "waiting")
+KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "held", "awaiting", "in_line", "waiting")
 STATES = tuple(state.lower() for state in (*State.values, *Pending.values))
 
 #: The names that Django and other task queues use for task states. If a search contains one of these names, the error
@@ -61,7 +63,7 @@ _SYNONYMS = {
 def suggest_term(word: str) -> str:
     """Return the term that a bare word probably means, such as `state:dead` for `dead`, or an empty string."""
     lowercase = word.lower()
-    if lowercase in KINDS:
+    if lowercase in KINDS and lowercase != "held":
         return f"is:{lowercase}"
     if lowercase in STATES:
         return f"state:{lowercase}"

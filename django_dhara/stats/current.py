@@ -21,10 +21,11 @@ from django_dhara.conf import Options, read_options
 from django_dhara.database import sql
 from django_dhara.database.schema import missing_migrations
 from django_dhara.database.sql import skip_scan
-from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
+from django_dhara.models import AWAITING, FIRST_KEY, IN_LINE, REJOINED, SUSPECTED, WAITING, Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
-from django_dhara.search.state_words import SHOWN_STATE, Pending
+from django_dhara.search.sources import USE_INDEXES
+from django_dhara.search.state_words import NOT_DUE, SHOWN_STATE, Pending
 from django_dhara.stats import rules
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.tasks.backends import configured_databases
@@ -126,6 +127,11 @@ class QueueBacklog(NamedTuple):
     is_held_capped: bool = False
     #: The number of scheduled tasks that are at a sleep, a message or a call.
     asleep: int = 0
+    #: The tasks that are `awaiting`, or are `in_line` and due.
+    shown_as_held: int = 0
+    #: The state, shown state and number of the limited tasks and suspects that are not due. `scheduled` omits them.
+    later: tuple[tuple[str, str, int], ...] = ()
+    is_later_capped: bool = False
 
     @property
     def held(self) -> int:
@@ -135,10 +141,20 @@ class QueueBacklog(NamedTuple):
 def count_not_due(queues: Sequence[QueueBacklog]) -> dict[Pending, tuple[int, bool]]:
     """Split the tasks that are not due by their shown state. Each count comes with whether it may be too low."""
     retries, asleep = sum(queue.retries for queue in queues), sum(queue.asleep for queue in queues)
-    others = sum(queue.scheduled for queue in queues) - retries - asleep
     is_capped = any(queue.is_capped and queue.scheduled >= min(queue.ready, DEPTH_LIMIT) for queue in queues)
-    counts = {Pending.SCHEDULED: others, Pending.RETRYING: retries, Pending.WAITING: asleep}
-    return {state: (count, is_capped) for state, count in counts.items()}
+    counts = dict(zip(NOT_DUE, (sum(q.scheduled for q in queues) - retries - asleep, retries, asleep), strict=True))
+    for _state, shown, number in (group for queue in queues for group in queue.later):
+        counts[Pending(shown)] += number
+    return {
+        state: (count, is_capped or any(queue.is_later_capped for queue in queues)) for state, count in counts.items()
+    }
+
+
+def count_due_in_line(counts: StatusCounts, queues: Sequence[QueueBacklog]) -> tuple[int, bool]:
+    """Count the due tasks that a limit or pause holds back, and say whether the count may be too low."""
+    not_due = sum(number for queue in queues for state, _shown, number in queue.later if state == "HELD")
+    due = sum(queue.shown_as_held - queue.awaiting for queue in queues)
+    return max(counts.in_line - not_due, due), counts.in_line >= COUNT_LIMIT
 
 
 #: A recursive CTE that selects the first waiting task of each lane. Like a claim, it needs only one index lookup per
@@ -209,16 +225,25 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS, jit="off") as execute:
+    with sql.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
         rows = execute(_WAITING, {"backend": backend})
-        held_counts = [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
+        held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
+        later = execute(_LATER, {"backend": backend})
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9]) for row in rows}
-    for backend_alias, queue, awaiting, in_line, is_capped in held_counts:
+    for backend_alias, queue, awaiting, in_line, in_line_due, is_capped in held_counts:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
         queues[backend_alias, queue] = backlog._replace(
             awaiting=backlog.awaiting + awaiting,
             in_line=backlog.in_line + in_line,
+            shown_as_held=backlog.shown_as_held + awaiting + in_line_due,
             is_held_capped=backlog.is_held_capped or is_capped,
+        )
+    for backend_alias, queue, state, shown, number, next_retry, is_capped in later:
+        backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
+        queues[backend_alias, queue] = backlog._replace(
+            later=backlog.later + ((state, shown, number),) * (shown in NOT_DUE),
+            next_retry=min(filter(None, (backlog.next_retry, next_retry)), default=None),
+            is_later_capped=is_capped,
         )
     return [queues[name] for name in sorted(queues)]
 
@@ -226,15 +251,23 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
 # Counts the tasks in each queue that are held back by limits. It finds the queues with a skip scan, like `LANES_CTE`.
 _IN_LINE = f"""/* dhara:stats_in_line */
 WITH RECURSIVE {skip_scan("used", "dhara_task", "backend, queue", IN_LINE, by_backend=True)}
-SELECT backend, queue, 0, number, number >= {DEPTH_LIMIT}
+SELECT backend, queue, 0, number, due, number >= {DEPTH_LIMIT}
 FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
-    SELECT count(*) AS number FROM (
-        SELECT FROM dhara_task WHERE {IN_LINE} AND (backend, queue) = (used.backend, used.queue)
+    SELECT count(*) AS number, count(*) FILTER (WHERE run_at <= statement_timestamp()) AS due FROM (
+        SELECT run_at FROM dhara_task WHERE {IN_LINE} AND (backend, queue) = (used.backend, used.queue)
         ORDER BY function, priority LIMIT {DEPTH_LIMIT}) AS few) AS counted
 """
+_FIRST_ROWS = f"""(SELECT backend, queue, state, run_at, {SHOWN_STATE} AS shown FROM dhara_task
+    WHERE {{}} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, {{}} LIMIT {COUNT_LIMIT})"""
+# A limited task that is not due is always in the index of `REJOINED`, where a backlog of new tasks cannot hide it.
+_LATER = f"""/* dhara:stats_later */
+SELECT backend, queue, state, shown, count(*), min(run_at) FILTER (WHERE shown = 'RETRYING'),
+       sum(count(*)) OVER () >= {COUNT_LIMIT}
+FROM ({_FIRST_ROWS.format(REJOINED, FIRST_KEY)} UNION ALL {_FIRST_ROWS.format(SUSPECTED, "priority DESC")}) AS few
+GROUP BY backend, queue, state, shown"""
 _AWAITING = f"""/* dhara:stats_awaiting */
 SELECT * FROM (
-    SELECT backend, queue, count(*), 0, sum(count(*)) OVER () >= %(most)s
+    SELECT backend, queue, count(*), 0, 0, sum(count(*)) OVER () >= %(most)s
     FROM (SELECT backend, queue FROM dhara_task WHERE {AWAITING} ORDER BY id LIMIT %(most)s) AS oldest
     GROUP BY backend, queue) AS any_backend
 WHERE %(backend)s::text IS NULL OR backend = %(backend)s

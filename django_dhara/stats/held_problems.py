@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.database.link_sql import DEAD
 from django_dhara.database.sql import Execute, array
+from django_dhara.flows.explain import OldestTask, find_oldest
 from django_dhara.humanize import format_number, isolate_name
 from django_dhara.limits import rules
 from django_dhara.limits.keys import make_limit_key, split_line
 from django_dhara.models import PAUSED
-from django_dhara.stats import limits
-from django_dhara.stats.limit_backlog import Backlog, Depth, sum_depths
+from django_dhara.stats import current, limits
+from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.stats.limits import LimitsSummary, PauseInfo
 from django_dhara.tasks import registry
 
@@ -46,6 +47,8 @@ class HeldProblem(NamedTuple):
     limit: str = ""
     #: The reason that the operator gave for the pause, if any.
     note: str = ""
+    #: For "line_behind", the older task of a `fifo` key, if that is what the tasks are waiting for.
+    oldest: OldestTask | None = None
 
 
 class HeldSummary(NamedTuple):
@@ -57,6 +60,8 @@ class HeldSummary(NamedTuple):
     #: became due.
     due: list[Backlog]
     behind_dead: list[HeldProblem]
+    #: The oldest task of the `fifo` key of each line that has waited long.
+    oldest: Mapping[str, OldestTask] = {}
 
 
 _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SELECT backend FROM dhara_override"
@@ -75,9 +80,11 @@ def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collec
 
 def read_held_summary(execute: Execute, backend: str) -> HeldSummary:
     survey = limits.summarize_limits(execute, backend)
-    return HeldSummary(
-        backend, survey, list(_due_backlogs(execute, backend, survey)), _count_blocked_by_dead(execute, backend)
-    )
+    due = list(_due_backlogs(execute, backend, survey))
+    fifo_rules = {limit.name: limit.rule for limit in survey.limits if limit.rule.fifo}
+    lines = _long_lines(due, current.read_time(execute)) if fifo_rules and due else []
+    oldest = find_oldest(execute, backend, fifo_rules, [line.text for line in lines])
+    return HeldSummary(backend, survey, due, _count_blocked_by_dead(execute, backend), oldest)
 
 
 _PAUSED_KEYS = f"""/* dhara:stats_paused_keys */
@@ -95,10 +102,12 @@ def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iter
     for backlog in survey.backlogs:
         if backlog.is_queue_paused or backlog.lane.function in functions or keys & backlog.names:
             continue
-        if first_due_line := next(
-            (line for line in backlog.lines if line.is_due and keys.isdisjoint(split_line(line.text))), None
-        ):
-            yield backlog._replace(depth=backlog.depth._replace(since=first_due_line.run_at))
+        if lines := [line for line in backlog.lines if line.is_due and keys.isdisjoint(split_line(line.text))]:
+            yield backlog._replace(depth=backlog.depth._replace(since=lines[0].run_at), lines=lines)
+
+
+def _long_lines(lanes: list[Backlog], now: datetime) -> list[Line]:
+    return [line for backlog in lanes for line in backlog.lines if _has_lasted(line.run_at, now, LONG_WAIT_SECONDS)]
 
 
 _OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER BY owner_id DESC LIMIT 1"
@@ -183,12 +192,14 @@ def _served_queue_problems(
         depth = _total_depth(function_backlogs)
         if names := {name for backlog in function_backlogs for name in backlog.names & undeclared_limits}:
             yield HeldProblem("limit_unknown", summary.backend, depth, queue, function, min(names))
-        elif _has_lasted(depth.since, now, LONG_WAIT_SECONDS):
-            yield HeldProblem("line_behind", summary.backend, depth, queue, function)
+        elif lines := _long_lines(function_backlogs, now):
+            is_stuck = all((task := summary.oldest.get(line.text)) and task.holds_up(line.lane) for line in lines)
+            oldest = summary.oldest[lines[0].text] if is_stuck else None
+            yield HeldProblem("line_behind", summary.backend, depth, queue, function, oldest=oldest)
 
 
 def _pause_problems(summary: HeldSummary, now: datetime) -> Iterator[HeldProblem]:
-    def make_problem(pause: PauseInfo, waiting: Depth, **fields: str) -> HeldProblem:
+    def make_problem(pause: PauseInfo, waiting: Depth, **fields: Any) -> HeldProblem:
         is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_WAIT_SECONDS)
         reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
         return HeldProblem(reason, summary.backend, waiting._replace(since=pause.since), note=pause.reason, **fields)
@@ -224,5 +235,8 @@ def describe_problem(seen: HeldProblem) -> str:
         "limit_paused": _("%(name)s is paused%(reason)s."),
         "upstream_dead": _("Dead tasks of %(name)s are blocking their flows: retry or discard them."),
     }[seen.reason] % {"name": name, "reason": f" ({isolate_name(seen.note)})" if seen.note else ""}
+    if seen.oldest:
+        message = _("Tasks of %(name)s have waited for more than an hour %(behind)s. Fix or cancel that task.")
+        message %= {"name": name, "behind": seen.oldest.describe()}
     tasks = ngettext("%s task is held.", "%s tasks are held.", number) % seen.depth.shown
     return f"{message} {tasks}" if number else message

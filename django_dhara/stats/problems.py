@@ -16,6 +16,7 @@ from django.utils.translation import ngettext
 
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.operate import fleet
+from django_dhara.search.state_words import Pending
 from django_dhara.stats import catalog, held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem, Level
@@ -27,6 +28,7 @@ from django_dhara.stats.current import (
     SnapshotHolder,
     StatusCounts,
     WorkerInfo,
+    count_not_due,
 )
 from django_dhara.stats.rules import FAILED_SHARE, failure_level, queue_problem
 from django_dhara.stats.warned import WarnedTasks
@@ -132,7 +134,9 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
                 "No worker is alive, and %(number)s task is ready.",
                 "No worker is alive, and %(number)s tasks are ready.",
                 ready_count,
-            ) % {"number": format_capped_count(ready_count, COUNT_LIMIT)}
+            ) % {
+                "number": format_number(ready_count) + "+" * any(q.is_capped and q.ready >= DEPTH_LIMIT for q in queues)
+            }
             items[backend] = catalog.NO_WORKERS.item(message, since, backend=backend, number=ready_count)
     return items
 
@@ -395,7 +399,7 @@ def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
 
 
 def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
-    number = sum(queue.retries for queue in facts.waiting or ())
+    number, is_capped = count_not_due(facts.waiting or ())[Pending.RETRYING]
     times = [queue.next_retry for queue in facts.waiting or () if queue.next_retry]
     if number and times:
         message = ngettext(
@@ -404,7 +408,7 @@ def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
             number,
         )
         message %= {
-            "number": format_number(number),
+            "number": format_number(number) + "+" * is_capped,
             "span": format_duration(max((min(times) - facts.now).total_seconds(), 0)),
         }
         yield catalog.RETRIES.item(message, None, number=number)

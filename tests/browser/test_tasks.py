@@ -100,6 +100,16 @@ def test_in_a_narrow_window_a_queue_has_the_width_that_its_name_needs(browse, sh
         assert page.locator(".field-queue_").first.bounding_box()["height"] < 30
 
 
+def test_on_a_phone_the_filters_take_two_rows_and_show_the_current_tab(browse, shop):
+    with browse(NARROW) as page:
+        page.goto(f"{LIST}?q=state:dead")
+        assert page.locator(".dhara-controls").bounding_box()["height"] < 140
+        tab = page.locator(".dhara-segments [aria-current]").bounding_box()
+        assert 0 < tab["x"] < NARROW["width"] - tab["width"]
+        page.click("summary >> text=Worker")
+        page.click(".dhara-menu[open] >> text=All")
+
+
 def test_the_action_bar_stays_visible_in_a_long_list(browse, dead):
     with browse() as page:
         page.goto(LIST)

@@ -9,6 +9,7 @@ from asgiref.sync import async_to_sync
 from django.utils import timezone
 
 from django_dhara import Discard, Limit, Unique, batch, chain, enqueue_many, task
+from django_dhara.backend import DharaBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import ArgumentsError, TaskFailed, WaitTimeout
 from django_dhara.signals import task_canceled
@@ -153,7 +154,11 @@ def test_with_fifo_a_scheduled_task_blocks_only_its_own_key():
     later, behind, other = enqueue_many([post.using(run_after=HOUR).bind(1, ""), post.bind(1, ""), post.bind(2, "")])
     run_all()
     assert states(later, behind, other) == ["HELD", "HELD", "COMPLETED"]
-    assert (later.waits_for()[:6], behind.waits_for()) == ("due in", "waiting for its turn or a free worker")
+    assert later.waits_for()[:6] == "due in"
+    if isinstance(later.task.get_backend(), DharaBackend):
+        assert behind.waits_for().startswith(f"behind the older task {post.module_path} {later.id}, whose attempt 1")
+    else:
+        assert behind.waits_for() == "waiting for its turn or a free worker"
 
 
 @only("Inline")

@@ -29,7 +29,7 @@ from django_dhara.flows.operations import revivable_in_flow
 from django_dhara.models import Task
 from django_dhara.operate.handlers import failure_handlers
 from django_dhara.search import flow
-from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
 #: The maximum number of dead tasks to list. Each listed task has a Retry button.
 MAX_DEAD_LISTED = 10
@@ -170,14 +170,14 @@ class FlowAdmin(TaskActionsAdmin):
 
 
 def _count_whole_flow(task: Any) -> Counter[str]:
-    """Count all tasks of a flow. Those that are pending are told apart, unless the flow is too large for that."""
+    """Count all tasks of a flow. Those that are queued are told apart, unless the flow is too large for that."""
     counts = Counter[str](Flow(task.pk, backend=task.backend).counts())
-    if counts[State.PENDING]:
+    if queued := sum(counts[state] for state in QUEUED):
         members = flow.read_graph(task.database, task.pk).members.values()
-        pending = steps.count_by_shown_state(each for each in members if each.state == State.PENDING)
-        if pending.total() == counts[State.PENDING]:
-            del counts[State.PENDING]
-            counts += pending
+        shown = steps.count_by_shown_state(each for each in members if each.state in QUEUED)
+        if shown.total() == queued:
+            del counts[State.PENDING], counts[State.HELD]
+            counts += shown
     return counts
 
 

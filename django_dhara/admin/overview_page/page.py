@@ -39,7 +39,7 @@ from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
-from django_dhara.stats.current import count_not_due
+from django_dhara.stats.current import count_due_in_line, count_not_due
 from django_dhara.tasks.shards import database_of
 
 _LABELS = {
@@ -181,7 +181,7 @@ def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
             if count or state != Pending.WAITING:
                 yield Card(state_label(state), format_number(count) + "+" * is_capped, "", links.tasks(state=state))
     if counts := overview.standing:
-        yield from _held_card(counts, links)
+        yield from _held_card(counts, overview.waiting or (), links)
 
 
 def _ready_card(overview: Overview, number: str, links: Links) -> Card:
@@ -193,16 +193,16 @@ def _ready_card(overview: Overview, number: str, links: Links) -> Card:
     return Card(_("Ready"), number, detail, links.ready(), "harm" if wait_seconds >= 60 else "")
 
 
-def _held_card(counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
-    labels_and_counts = (
-        (_("%s waiting for other tasks"), counts.awaiting),
-        (_("%s held by a limit or pause"), counts.in_line),
+def _held_card(counts: stats.StatusCounts, queues: Sequence[stats.QueueBacklog], links: Links) -> Iterator[Card]:
+    in_line, is_capped = count_due_in_line(counts, queues)
+    parts = (
+        (_("%s waiting for other tasks"), counts.awaiting, counts.awaiting >= COUNT_LIMIT),
+        (_("%s held by a limit or pause"), in_line, is_capped),
     )
-    if detail := ", ".join(
-        text % format_capped_count(count, COUNT_LIMIT) for text, count in labels_and_counts if count
-    ):
-        number = format_capped_count(min(counts.awaiting + counts.in_line, COUNT_LIMIT), COUNT_LIMIT)
-        yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
+    if detail := ", ".join(text % (format_number(count) + "+" * has_more) for text, count, has_more in parts if count):
+        total = min(counts.awaiting + in_line, COUNT_LIMIT)
+        number = format_number(total) + "+" * (is_capped or total == COUNT_LIMIT)
+        yield Card(_("Held"), number, detail, links.tasks(**{"is": "held"}))
 
 
 def _idle_ready_detail(overview: Overview) -> str:

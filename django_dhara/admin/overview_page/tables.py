@@ -70,10 +70,10 @@ def _queue_table(overview: Overview, history: History, links: Links) -> Table:
         for queue in names
     ]
     headers = [_("Queue"), _("Ready"), _("Oldest"), *_stats_headers()]
-    if any(backlog.held for backlog in overview.waiting or ()):
+    if any(backlog.shown_as_held for backlog in overview.waiting or ()):
         headers.insert(3, _("Held"))
         for queue, row in zip(names, rows, strict=True):
-            row.insert(3, _held_cell(backlogs_by_queue.get(queue, []), links.tasks(state="held", queue=queue)))
+            row.insert(3, _held_cell(backlogs_by_queue.get(queue, []), links.tasks(queue=queue, **{"is": "held"})))
     return _make_table("queues", _("By queue"), headers, rows)
 
 
@@ -98,7 +98,7 @@ def _queue_row(
 
 
 def _held_cell(backlogs: Sequence[QueueBacklog], url: str) -> Cell:
-    held_count = sum(backlog.held for backlog in backlogs)
+    held_count = sum(backlog.shown_as_held for backlog in backlogs)
     count = format_number(held_count) + "+" * any(backlog.is_held_capped for backlog in backlogs)
     return Cell(link_or_text(url, count) if held_count else count, "dhara-figure")
 

@@ -308,8 +308,8 @@ class FormattedQueue:
 
     @property
     def held(self) -> SafeString | str:
-        backlog = self.row.waiting
-        return self._count_link(backlog.held, is_capped=backlog.is_held_capped, state=State.HELD) if backlog else "0"
+        backlog = self.row.waiting or stats.QueueBacklog("", "")
+        return self._count_link(backlog.shown_as_held, is_capped=backlog.is_held_capped, **{"is": "held"})
 
     @property
     def running(self) -> SafeString | str:

@@ -127,7 +127,7 @@ class QueueData:
 
     @property
     def has_held(self) -> bool:
-        return any(row.waiting and row.waiting.held for row in self.rows)
+        return any(row.waiting and row.waiting.shown_as_held for row in self.rows)
 
     def find(self, name: Name) -> QueueRow | None:
         return next((row for row in self.rows if (row.backend, row.queue) == name), None)

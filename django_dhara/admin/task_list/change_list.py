@@ -46,6 +46,7 @@ from django_dhara.admin.text import (
     visible,
 )
 from django_dhara.database import sql
+from django_dhara.flows.explain import find_dead_upstreams
 from django_dhara.humanize import format_short_time
 from django_dhara.models import Attempt, Step, Task
 from django_dhara.search.state_words import shown_state
@@ -88,6 +89,8 @@ class Row(NamedTuple):
     age: SafeString | str
     duration: str = ""
     objects: Sequence[SafeString] = ()
+    #: A link to the dead task that holds up this one, and that task's error message.
+    dead_upstream: tuple[str, str] | None = None
     #: The label and URL of the row's button, if the user may retry or cancel the task.
     button: tuple[str, str] | None = None
 
@@ -263,9 +266,15 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def rows(self) -> Iterator[Row]:
-        messages = _last_error_messages(self.alias, self.result_list)
+        held_ids = [task.pk for task in self.result_list if task.state == State.HELD and task.awaits]
+        dead_ids = find_dead_upstreams(sql.on(self.alias), held_ids)
+        failed_ids = [task.pk for task in self.result_list if task.error_class]
+        messages = _last_error_messages(self.alias, [*failed_ids, *dead_ids.values()])
         waits = waits_of(sql.on(self.alias), self.result_list)
-        calls, site = load_calls(self.alias, self.page.ids), self.model_admin.admin_site
+        calls, site = load_calls(self.alias, [*self.page.ids, *dead_ids.values()]), self.model_admin.admin_site
+        dead = {
+            id_: (calls[id_].link(site.name, id_), messages.get(id_, "")) for id_ in calls.keys() & dead_ids.values()
+        }
         references = {id_: call.objects[:MAX_ROW_OBJECTS] for id_, call in calls.items()}
         objects = load_objects(self.request, site, chain.from_iterable(references.values()))
         durable_ids = _find_durable(self.alias, self.result_list)
@@ -275,6 +284,7 @@ class TaskChangeList(BoundedChangeList):
                 duration=_duration_cell(task, is_durable=task.pk in durable_ids),
                 objects=[objects[each].html for each in references.get(task.pk, ()) if each in objects],
                 button=self._button(task),
+                dead_upstream=dead.get(dead_ids[task.pk]) if task.pk in dead_ids else None,
             )
 
     def _button(self, task: Any) -> tuple[str, str] | None:
@@ -302,9 +312,8 @@ def _duration_cell(task: Any, *, is_durable: bool) -> str:
     return format_short_time(max(((task.finished_at or task.now) - started_at).total_seconds(), 0))
 
 
-def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
+def _last_error_messages(alias: str, failed_ids: Sequence[UUID]) -> dict[UUID, str]:
     """Return the first line of each failed task's most recent error message, keyed by task id."""
-    failed_ids = [task.pk for task in tasks if task.error_class]
     runs = Attempt.objects.using(alias).filter(task_id__in=failed_ids).order_by("task_id", "-id").distinct("task_id")
     return {
         task: first_line(text, MAX_ERROR_LENGTH) for task, text in runs.values_list("task_id", Left("message", 500))

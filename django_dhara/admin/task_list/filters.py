@@ -6,7 +6,7 @@ Each choice is a link that modifies the search text, so the filters and the sear
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,11 +18,11 @@ from django_dhara.admin.lists import Choice, Group
 from django_dhara.admin.text import error_name, truncate, visible
 from django_dhara.database import sql
 from django_dhara.database.sql import skip_scan
-from django_dhara.humanize import format_capped_count
-from django_dhara.models import AWAITING, IN_LINE, SUSPECTED, WAITING
+from django_dhara.humanize import format_number
+from django_dhara.models import AWAITING, IN_LINE, REJOINED, SUSPECTED, WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.search.sources import USE_INDEXES
-from django_dhara.search.state_words import SHOWN_STATE, SHOWN_STATES, Pending
+from django_dhara.search.state_words import NOT_DUE, SHOWN_STATE, SHOWN_STATES, Pending
 from django_dhara.states import FINAL, State
 from django_dhara.stats import COUNT_LIMIT
 
@@ -90,7 +90,7 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
     """
     build = partial(_build_filter, asked, address)
     states = [(str(state.label), Value(state.lower())) for state in SHOWN_STATES]
-    yield _build_filter(with_state_terms(asked), address, _("State"), "state", states)
+    yield _build_filter(with_state_terms(asked), partial(_tab_address, address), _("State"), "state", states)
     yield build(_("Queue"), "queue", _name_options(names.queue), example="email")
     yield build(_("Function"), "function", _exact_name_options(names.function), example="send_receipt")
     errors = [(_("any"), Value("any")), (_("none"), Value("none"))]
@@ -104,48 +104,47 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
 
 
 def with_state_terms(asked: Search) -> Search:
-    """Rewrite `is:ready`, which links use, as the equal term that has a tab."""
-    ready = Term("is", (Value("ready"),))
-    return Search(tuple(Term("state", term.values) if term == ready else term for term in asked.terms))
+    """Rewrite `is:ready` and `is:held`, which links use, as the terms that select their tabs."""
+    tabs = {Term("is", (Value(name),)): Term("state", (Value(name),)) for name in ("ready", "held")}
+    return Search(tuple(tabs.get(term, term) for term in asked.terms))
 
 
-def _count_sql(*conditions: tuple[str, str]) -> str:
-    """Return SQL that counts the rows of some indexes, each given by its condition and its first columns."""
-    return " + ".join(
-        f"(SELECT count(*) FROM (SELECT FROM dhara_task WHERE {condition} ORDER BY {order} LIMIT {COUNT_LIMIT}) AS few)"
-        for condition, order in conditions
-    )
+def _tab_address(address: Address, asked: Search) -> str:
+    """Let the tab "Held" search for `is:held`, because `state:held` also finds the limited tasks of other tabs."""
+    return address(Search(tuple(Term("is", t.values) if str(t) == "state:held" else t for t in asked.terms)))
 
 
-_COUNTS: dict[str, str] = {
-    **{state: f"count(*) FILTER (WHERE shown = '{state}')" for state in Pending},
-    State.HELD: _count_sql((IN_LINE, "backend, queue"), (AWAITING, "id")),
-    State.RUNNING: _count_sql(("state = 'RUNNING'", "worker_id")),
-    **{state: _count_sql((f"state = '{state}' AND finished_at IS NOT NULL", "finished_at DESC")) for state in FINAL},
-}
-_COUNT_STATES = f"""/* dhara:admin_states */
-SELECT count(*), {", ".join(_COUNTS[state] for state in SHOWN_STATES)} FROM (
-    (SELECT {SHOWN_STATE} AS shown FROM dhara_task WHERE {WAITING} ORDER BY backend, queue LIMIT {COUNT_LIMIT})
-    UNION ALL
-    (SELECT {SHOWN_STATE} FROM dhara_task WHERE {SUSPECTED} ORDER BY backend, priority DESC LIMIT {COUNT_LIMIT})) AS few
-"""
+#: The indexes to count: the condition and first columns of each, SQL for a row's tab, and the tabs that it counts for.
+_INDEXES: list[tuple[str, str, str, Sequence[str]]] = [
+    (WAITING, "backend, queue", SHOWN_STATE, Pending.values),
+    (SUSPECTED, "backend, priority DESC", SHOWN_STATE, Pending.values),
+    (REJOINED, "backend", SHOWN_STATE, NOT_DUE),
+    (IN_LINE, "backend, queue", "CASE WHEN run_at <= statement_timestamp() THEN 'HELD' END", [State.HELD]),
+    (AWAITING, "id", "'HELD'", [State.HELD]),
+    ("state = 'RUNNING'", "worker_id", "'RUNNING'", [State.RUNNING]),
+    *((f"state = '{state}' AND finished_at IS NOT NULL", "finished_at DESC", "state", [state]) for state in FINAL),
+]
+_COUNT_STATES = "/* dhara:admin_states */ " + " UNION ALL ".join(
+    f"""SELECT {index}, tab, count(*), sum(count(*)) OVER () = {COUNT_LIMIT} FROM (
+        SELECT {tab} AS tab FROM dhara_task WHERE {where} ORDER BY {order} LIMIT {COUNT_LIMIT}) AS few GROUP BY tab"""
+    for index, (where, order, tab, _tabs) in enumerate(_INDEXES)
+)
 
 
 def with_counts(states: Group, alias: str) -> Group:
     """Add the number of tasks to the choice of each state. If counting takes too long, leave the numbers out."""
     try:
         with sql.time_limit(alias, COUNT_SECONDS, **USE_INDEXES) as execute:
-            [[pending, *counts]] = execute(_COUNT_STATES, {})
+            rows = execute(_COUNT_STATES, {})
     except sql.TooSlow:
         return states
     choices = [*states.choices]
-    for index, count in enumerate(counts, 1):  # the first choice is "All"
-        number = format_capped_count(min(count, COUNT_LIMIT), COUNT_LIMIT)
-        if index <= len(Pending) and count < COUNT_LIMIT <= pending:  # not all pending tasks were read
-            number = f"{number}+" if count else ""
-        choices[index] = choices[index]._replace(
-            label=format_html("{} <small>{}</small>", choices[index].label, number)
-        )
+    for place, state in enumerate(SHOWN_STATES, 1):  # the first choice is "All"
+        own = [(count * (tab == state), is_full) for index, tab, count, is_full in rows if state in _INDEXES[index][3]]
+        total = sum(count for count, _is_full in own)
+        is_capped = total >= COUNT_LIMIT or any(is_full for _count, is_full in own)
+        number = format_number(min(total, COUNT_LIMIT)) + "+" * is_capped if total or not is_capped else ""
+        choices[place] = choices[place]._replace(label=format_html("{} <small>{}</small>", state.label, number))
     return states._replace(choices=choices)
 
 

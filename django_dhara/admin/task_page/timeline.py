@@ -130,6 +130,11 @@ def _describe_held(data: TaskData) -> Iterator[SafeString | str]:
         "ended": _("Held until other tasks finish: {}."),
         "dead": _("Held, and starts only if an upstream task dies: {}."),
     }.get(task.awaits, _("Held by a limit or pause: {}."))
+    if not task.awaits and task.run_at > data.now:
+        yield _describe_pending(data)
+        if other_reasons := (data.waits_for or "").partition(", ")[2]:  # the first reason is the due time
+            yield format_html(text, sentence_to_html(other_reasons))
+        return
     yield format_html(text, sentence_to_html(data.waits_for or _("the details took too long to load")))
     if attempts_used:
         yield format_html(_("The next run will be attempt {} of {}."), attempts_used + 1, attempts_allowed(task))

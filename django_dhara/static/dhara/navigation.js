@@ -15,9 +15,8 @@
         }
     }
 
-    // On a phone, the tabs scroll sideways. Bring the current one into view.
-    const tab = tabs.find((each) => each.hasAttribute("aria-current"));
-    if (tab) {
+    // On a phone, these tabs and those of a list scroll sideways. Bring the current ones into view.
+    for (const tab of document.querySelectorAll(".dhara-nav [aria-current], .dhara-filters .dhara-segments [aria-current]")) {
         const [link, row] = [tab, tab.parentElement].map((element) => element.getBoundingClientRect());
         tab.parentElement.scrollLeft += link.left + link.width / 2 - row.left - row.width / 2;
     }
