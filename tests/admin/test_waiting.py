@@ -107,7 +107,7 @@ def book_second():
 
 
 LIMITED = {"state": "HELD", "line": "pdf\n"}
-WAITS = {"SLEEP": "*paid*", "MESSAGE": "the message “paid”*", "CALL": "*paid*"}
+WAITS = {"SLEEP": "*paid*, *", "MESSAGE": "the message “paid”, *", "CALL": "*paid*, *"}
 OLDER = "behind the older task tests.app.limited.book *"
 CASES = {
     "worker": Case(lambda: add.enqueue(1), "Ready"),
@@ -148,6 +148,12 @@ CASES = {
         f"{OLDER}, whose attempt 1 is due in 1 h",
         ("Scheduled",),
     ),
+    "fifo wait without a timeout": Case(
+        after(lambda: a_waiting_task(state="HELD", line="ledger\tacme\n", enqueued_at=ago(9)), book_second),
+        "Held",
+        "behind the older task tests.app.tasks.add *",
+        ("Waiting",),
+    ),
     "upstream": Case(lambda: behind_dead(0, 1), "Held", "0 of 1 done", ("Ready",)),
     "upstream and time": Case(
         lambda: changed(behind_dead(0, 1), run_at=ahead(60)), "Held", "0 of 1 done", others=("Ready",)
@@ -158,7 +164,7 @@ CASES = {
 
 
 def matches(pattern, text):
-    return bool(re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), text))
+    return bool(re.fullmatch("[^,]*".join(map(re.escape, pattern.split("*"))), text))
 
 
 def messages_of(module):
@@ -316,6 +322,14 @@ def test_the_overview_advises_more_workers_only_if_they_would_help():
 
     changed(book.enqueue("other", 1), run_at=ago(3900))
     assert "add workers" in attention()["line_behind"]
+
+
+def test_the_overview_names_an_older_task_in_a_paused_queue():
+    pause("shut")
+    older = book.using(queue_name="shut").enqueue("acme", 1)
+    changed(book_second(), run_at=ago(4000))
+    rules.declare(here, "default", rules.limits_in_code("default"), [worker_row().pk])
+    assert older.id in attention()["line_behind"]
 
 
 def blockers(client):
