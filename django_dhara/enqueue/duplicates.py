@@ -9,6 +9,7 @@ from django_dhara.conf import Options
 from django_dhara.errors import KeyCanceled
 from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.resolve import BY_HAND
+from django_dhara.logs.effects import current_effects
 from django_dhara.states import NOT_NEEDED, REVIVABLE, State
 from django_dhara.tasks import registry, scopes
 from django_dhara.tasks.celery_hints import has_celery_id
@@ -38,6 +39,13 @@ def find_owner(row: Row, get_task: Callable[[Place], Any]) -> Any:
         # A call outside of any tenant normally stores the bare key, but an old task of a tenant still has that.
         row.scoped_key = row.scope.add_to_key(place[1])
     return None
+
+
+def note_if_repeatable(connection: Any, rows: list[Row]) -> None:
+    """Tell the current run if an equal call would add one of these rows again. A Celery id does not prevent that."""
+    unkeyed = (row for row in rows if not row.unique and (not row.key or has_celery_id(row.task)))
+    if (effects := current_effects.get()) and (row := next(unkeyed, None)):
+        effects.add_on_commit(connection, row.function)
 
 
 def refuse_if_canceled(row: Row, owner: Any, result: TaskResult, options: Options) -> None:

@@ -138,6 +138,7 @@ def _insert_and_announce(backend: Backend, rows: list[Row]) -> None:
         for result in Enqueued(backend, rows):
             if not result.duplicate:
                 send_signal(task_enqueued, type(backend), task_result=result)
+    duplicates.note_if_repeatable(connection, rows)
     on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 

@@ -25,6 +25,7 @@ from django_dhara.encoding.rare_options import with_rules
 from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
+from django_dhara.logs.effects import current_effects
 from django_dhara.results import TaskResult, new_task_result
 from django_dhara.signals import calls_user_code, current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.tasks import Task
@@ -64,6 +65,8 @@ def enqueue_plain(
     result = new_task_result(task, id_, now, encoded, backend.alias)
     if has_active_receivers(task_enqueued, DEBUG):
         send_signal(task_enqueued, type(backend), task_result=result)
+    if effects := current_effects.get():
+        effects.add_on_commit(connection, values["function"])
     on_commit(connection, 1, partial(_after_commit, backend, values["function"], result))
     return result
 

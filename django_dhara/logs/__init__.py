@@ -5,7 +5,7 @@ capture.py  passes records and output to the run in whose context they were writ
 store.py    the statements that write logs
 writer.py   decides which logs a worker keeps, and when it writes them
 
-`warn.py` and `warning_store.py` do the same for the warnings of tasks, which share the table.
+`warn.py` and `warning_store.py` do the same for warnings, which share the table. `effects.py` notices repeated work.
 
 A child process sends each line to its worker at once, so that killing the child loses no lines. These modules in other
 packages also belong to the feature:

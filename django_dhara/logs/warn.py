@@ -9,7 +9,7 @@ from django.utils import timezone
 from django_dhara.encoding.tracebacks import clean_guarded_text
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.scrubbing import scrub
-from django_dhara.states import Outcome
+from django_dhara.states import Failed, Outcome, State, TimedOut
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES, TaskWarning, WarningKind
 
 if TYPE_CHECKING:
@@ -38,6 +38,15 @@ def warn_after_commit(run: WarnedRun, outcome: Outcome) -> None:
         "fails, Django skips the later ones. Enqueue a task for such work, or pass robust=True."
     )
     run.add_warning(new_warning(WarningKind.FAILED_AFTER_COMMIT, f"{message}\n{error.traceback}" if error else message))
+
+
+def warn_before_retry(run: WarnedRun, outcome: Outcome, state: State | None, function: str) -> None:
+    """Report a failed run whose task will be retried, although it has enqueued `function` without a key."""
+    if function and isinstance(outcome, Failed | TimedOut) and state in (State.PENDING, State.HELD):
+        what, key = ("email", "") if function.startswith("django_dhara.mail.") else (function, "an idempotency key, ")
+        problem = f"Run {run.claim.lease} failed after it had enqueued {what}, so a retry may enqueue it again."
+        remedy = f"To prevent duplicates, use {key}atomic=True, context.step() or context.each()."
+        run.add_warning(new_warning(WarningKind.ENQUEUED_BEFORE_FAILURE, f"{problem} {remedy}"))
 
 
 def new_warning(kind: WarningKind, message: str) -> TaskWarning:

@@ -15,7 +15,7 @@ from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute, array
 from django_dhara.logs.store import check_lock
 from django_dhara.models.logs import IS_WARNING, WARNING_KIND, WARNING_MESSAGE
 from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.task_warnings import MAX_PER_KIND, TaskWarning, with_warning
+from django_dhara.telemetry.task_warnings import TaskWarning, max_kept, with_warning
 
 #: The number of tasks in one statement, and the number whose warnings may wait for the database.
 MAX_BATCH_TASKS, MAX_BACKLOG_TASKS = 200, 5000
@@ -28,14 +28,14 @@ _STORE = f"""/* dhara:store_warnings */
 INSERT INTO dhara_log (task_id, lease, attempt, claimed_at, is_complete, has_failed, total, lines)
 SELECT given.id, place.number, task.attempt, statement_timestamp(), true, false, 1,
        jsonb_build_array(jsonb_build_array(1, extract(epoch FROM statement_timestamp()), 'WARNING', kind, task.message))
-FROM unnest(%(id)s::uuid[], %(kind)s::text[], %(message)s::text[]) AS given(id, kind, message)
+FROM unnest(%(id)s::uuid[], %(kind)s::text[], %(message)s::text[], %(kept)s::int[]) AS given(id, kind, message, kept)
 CROSS JOIN LATERAL (
     SELECT failures + lost + 1 AS attempt,
            CASE WHEN metadata #> '{{dhara.options,erased}}' = 'true' THEN '' ELSE given.message END AS message
     FROM dhara_task WHERE id = given.id OFFSET 0) AS task
 CROSS JOIN LATERAL (
     SELECT coalesce(min(lease) FILTER (WHERE {WARNING_KIND} = kind AND {WARNING_MESSAGE} = task.message),
-                    (array_agg(lease ORDER BY claimed_at) FILTER (WHERE {WARNING_KIND} = kind))[{MAX_PER_KIND}],
+                    (array_agg(lease ORDER BY claimed_at) FILTER (WHERE {WARNING_KIND} = kind))[kept],
                     min(lease) - 1, -1) AS number
     FROM (SELECT * FROM dhara_log WHERE task_id = given.id OFFSET 0) AS own WHERE {IS_WARNING}) AS place
 WHERE (SELECT true FROM dhara_log WHERE task_id = given.id AND lease = place.number) IS NULL
@@ -48,7 +48,8 @@ SET attempt = excluded.attempt, claimed_at = excluded.claimed_at, lines = exclud
 def store_warnings(execute: Execute, warnings: Mapping[UUID, TaskWarning]) -> None:
     """Add one warning to each of these tasks, unless it has been deleted."""
     kinds, messages, _ = zip(*warnings.values(), strict=True)
-    execute(_STORE, {"id": array(list(warnings)), "kind": array(kinds), "message": array(messages)})
+    columns = {"id": list(warnings), "kind": kinds, "message": messages, "kept": [*map(max_kept, kinds)]}
+    execute(_STORE, {name: array(values) for name, values in columns.items()})
 
 
 class WarningWriter:

@@ -24,6 +24,7 @@ from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 from django_dhara.encoding import private
 from django_dhara.encoding.payload import clean_text
 from django_dhara.errors import PayloadTooLarge, ShardError
+from django_dhara.logs.effects import untracked
 from django_dhara.mail import content, options
 from django_dhara.telemetry import log_lines
 
@@ -70,7 +71,8 @@ class EmailBackend(BaseEmailBackend):
 
         messages = [message for message in email_messages or () if message.recipients()]
         if report := reports.current_report():
-            return sum(self._send_report(message, report) for message in messages)
+            with untracked():  # each failure has its own report
+                return sum(self._send_report(message, report) for message in messages)
         try:
             enqueue = partial(self._enqueue, self._build_calls(tasks.send_email, messages))
             return _call_in_thread(enqueue) if _is_on_event_loop() else enqueue()

@@ -214,6 +214,7 @@ class Child:
             if not has_token:
                 return
             run = Run(Claim(*claim), worker, backend, alias, options, self, lease_ends)
+            run.effects.on_change = partial(self._send, "effects", run.key, is_urgent=False)
             report = self._context.copy().run(self._run, run)
             self._exit_if_forked()
             output.flush()

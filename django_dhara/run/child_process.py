@@ -352,18 +352,19 @@ class ChildProcess:
             self._stack_requests.append(partial(save_stack, run))
 
     def _on_message(self, run: Run, kind: str, *values: Any) -> None:
-        if kind == "progress":
-            run.reporter.progress(run, *values)
-        elif kind == "log" and values[:2] == (run.claim.id.int, run.claim.lease):  # an earlier run's thread may log too
+        handlers: dict[str, Callable[..., None]] = {
+            "progress": run.reporter.progress, "checkpoint": self._store_checkpoint, "cut off": self._on_cut_off,
+        }  # fmt: skip
+        if kind == "log" and values[:2] == (run.claim.id.int, run.claim.lease):  # an earlier run's thread may log too
             run.reporter.log(run, Line(*values[2:]))
         elif kind == "warning" and values[0] == run.key:
             run.add_warning(values[1])
+        elif kind == "effects" and values[0] == run.key:
+            run.effects.function = values[1]
         elif kind == "stack":
             self._on_stack(*values)
-        elif kind == "checkpoint":
-            self._store_checkpoint(run, *values)
-        elif kind == "cut off":
-            self._on_cut_off(run, *values)
+        elif kind in handlers:
+            handlers[kind](run, *values)
         elif kind == "unusable":
             self.is_usable = False
 

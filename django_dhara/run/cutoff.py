@@ -29,8 +29,11 @@ from django.db import Error, InternalError
 
 from django_dhara.database import abort, commits, failover
 from django_dhara.errors import LeaseLost, TaskCanceled, TaskTimeout, exception_chain
+from django_dhara.logs.effects import current_effects
+from django_dhara.logs.warn import new_warning
 from django_dhara.run import stacks
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.task_warnings import WarningKind
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
@@ -85,22 +88,27 @@ def allow_cleanup_queries(run: Run, context: Context | None = None) -> None:
         _cleanup_ends.set(monotonic() + CLEANUP_SECONDS)
 
 
-def raise_if_cut_off() -> None:
+def raise_if_cut_off(alias: str = "") -> None:
     """Raise the error of a run that was cut off, unless its function is cleaning up."""
     run = active_run.get()
     if run is None or run.cutoff is None:
         return
     if isinstance(run.cutoff, Halt) or not (_is_cleaning_up() or _aliases_in_callbacks(run)):
-        raise _error_for(run)
+        raise _error_for(run, alias)
 
 
-def _error_for(run: Run) -> BaseException:
+def _error_for(run: Run, alias: str = "") -> BaseException:
     """Return `run.cutoff`, or an error that passes `except Exception` if this thread has swallowed it before.
 
     A loop would otherwise go through all its remaining items. For each, it would repeat effects that it can no longer
-    record, and its handler would store a failure.
+    record, and its handler would store a failure. `alias` is the database, if a new query or commit is refused.
     """
     assert run.cutoff is not None
+    is_timeout = isinstance(run.cutoff, TaskTimeout) or (isinstance(run.cutoff, Halt) and not run.canceled)
+    if is_timeout and alias and not (run.is_atomic and alias == run.options.database):
+        problem = "sent a query after its timeout, so its last work may be unrecorded, and a retry may repeat it."
+        remedy = "Give calls to other systems an idempotency key, and a shorter timeout than the task's."
+        run.add_warning(new_warning(WarningKind.QUERY_REFUSED, f"Run {run.claim.lease} {problem} {remedy}"))
     while isinstance(run.cutoff, Halt):
         sleep(1)
     thread = threading.get_ident()
@@ -141,11 +149,13 @@ def follow_into_thread_pools() -> None:
 
 def _call_for(run: Run, cleanup_ends: float, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     active_run.set(run)
+    current_effects.set(run.effects)
     _cleanup_ends.set(cleanup_ends)
     try:
         return job(*args, **kwargs)
     finally:
         active_run.set(None)
+        current_effects.set(None)
 
 
 class Usage:
@@ -269,8 +279,9 @@ def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
         if (run or usage.is_rolled_back) and not connection.in_atomic_block:
             with commits.rollback_on_error(connection):
                 if usage.is_rolled_back:
-                    raise _error_for(run) if run else InternalError("a run that shared this transaction was cut off")
-                raise_if_cut_off()
+                    reason = "a run that shared this transaction was cut off"
+                    raise _error_for(run, usage.alias) if run else InternalError(reason)
+                raise_if_cut_off(usage.alias)
         commit()
     except Error as error:
         with commits.rollback_on_error(connection):  # which drops the `on_commit` callbacks

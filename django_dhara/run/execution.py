@@ -54,6 +54,7 @@ from django_dhara.lifecycle import Ending
 from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.limits import keys
+from django_dhara.logs.effects import current_effects
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.logs.warn import warn
 from django_dhara.results import has_typed_value
@@ -393,6 +394,7 @@ def _send_task_started(run: Run) -> None:
     current_task.set(run.claim.id)
     current_alias.set(run.alias)
     current_run.set(run)
+    current_effects.set(run.effects)
     if (takes_context := bool(run.task and run.task.takes_context)) is not keeps_order.get():
         keeps_order.set(takes_context)
     try:

@@ -245,7 +245,7 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
             if usage.is_rolled_back:
                 return None
         elif not text.startswith("/* dhara:step_"):  # a step that has done its work is stored even if the time is up
-            cutoff.raise_if_cut_off()
+            cutoff.raise_if_cut_off(connection.alias)
             interrupts.raise_if_due()
         return execute(sql, params, many, context)
     except (DataError, IntegrityError):

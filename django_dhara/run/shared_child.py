@@ -134,6 +134,7 @@ class _Session:
     def __init__(self, child: ChildProcess, done: DoneCallback) -> None:
         self._child, self._done = child, done
         self.sent: dict[tuple[Any, int], _Sent] = {}
+        self._abandoned: dict[tuple[Any, int], _Sent] = {}  # they have ended, but their threads may still warn
         #: The runs for which another thread is recording the start.
         self._preparing: set[Run] = set()
         self._loop_seen_at = monotonic()
@@ -219,6 +220,8 @@ class _Session:
     def _on_message(self, kind: str, *values: Any) -> None:
         if kind == "tick":
             self._loop_seen_at = monotonic()
+        elif kind == "warning" and (sent := self.sent.get(values[0]) or self._abandoned.get(values[0])):
+            sent.run.add_warning(values[1])
         elif sent := self.sent.get(values[0]):  # a thread of a run that has ended may still log
             self._on_run_message(sent, kind, *values[1:])
         elif kind == "checkpoint":
@@ -230,8 +233,8 @@ class _Session:
             run.reporter.progress(run, *values)
         elif kind == "log":
             run.reporter.log(run, Line(*values))
-        elif kind == "warning":
-            run.add_warning(*values)
+        elif kind == "effects":
+            run.effects.function = values[0]
         elif kind == "checkpoint":
             stacks.run_in_thread(partial(self._store_checkpoint, run, *values))
         elif kind == "stack":
@@ -287,6 +290,8 @@ class _Session:
 
     def _forget(self, sent: _Sent, outcome: Outcome) -> None:
         del self.sent[sent.run.key]
+        if sent.run.abandoned:
+            self._abandoned[sent.run.key] = sent
         self._end(sent.run, outcome)
         for callback in sent.stack_callbacks:
             callback(stacks.ENDED)

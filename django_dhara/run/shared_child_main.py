@@ -67,6 +67,7 @@ class SharedRuns:
             )
             self._executor.call_soon(self._tick)
         run = Run(Claim(*claim), worker, type(task_backends[alias]), alias, options, self, lease_ends)
+        run.effects.on_change = partial(self._send, "effects", run.key)
         self.runs[run.key] = run
         self._executor.submit(run)
 

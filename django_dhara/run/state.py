@@ -18,6 +18,7 @@ from django_dhara.conf import Options
 from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import TaskCanceled
 from django_dhara.lifecycle import Claim
+from django_dhara.logs.effects import Effects
 from django_dhara.run import backoff, deadlines, interrupts
 from django_dhara.states import Outcome, State
 from django_dhara.steps.records import Attempt
@@ -158,6 +159,7 @@ class Run:
     #: The run's checkpoints, once the function has saved one.
     checkpoints: Checkpoints | None = None
     warnings: tuple[TaskWarning, ...] = field(default=(), kw_only=True)
+    effects: Effects = field(default_factory=Effects, kw_only=True)
     #: The hashes of the subtasks that earlier runs have added, once this run adds any.
     earlier_parts: set[str] | None = field(default=None, kw_only=True)
     #: The exception that was being handled outside the function, as when `InlineBackend` runs it in an `except` block.
@@ -294,6 +296,7 @@ class Run:
         if self.settled is None:  # a settled task has completed, so no later run needs the checkpoint
             self.reporter.checkpoint(self, text)
         self.claim.checkpoint = text
+        self.effects.forget()  # a retry continues from here
 
     def warn_of_lost_checkpoints(self) -> None:
         if self.checkpoints is not None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from django_dhara.compat import task_backends
+from django_dhara.logs.effects import untracked
 from django_dhara.logs.warn import warn
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -26,7 +27,8 @@ def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
     backend, claim = cast("QueueBackend", task_backends[run.alias]), run.claim
     if run.earlier_parts is None:
         run.earlier_parts = backend.hash_parts(claim.id) if claim.lease > 1 and not run.is_atomic else set()
-    added = backend.add_parts(*run.key, calls)
+    with untracked():
+        added = backend.add_parts(*run.key, calls)
     if run.earlier_parts and not _is_intended(run):
         new_ids = [result.id for result in added if not result.duplicate]
         if run.earlier_parts & backend.hash_parts(claim.id, new_ids):

@@ -32,7 +32,7 @@ from django_dhara.stats.current import (
 )
 from django_dhara.stats.rules import FAILED_SHARE, failure_level, queue_problem
 from django_dhara.stats.warned import WarnedTasks
-from django_dhara.telemetry.task_warnings import MINOR_KINDS, describe_kind
+from django_dhara.telemetry.task_warnings import describe_kind
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,7 +289,8 @@ def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[Atte
 
 
 def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
-    for kind, function, number, first, is_capped in facts.warned or ():
+    for group in facts.warned or ():
+        kind, function, number, first, is_capped, _has_recurred = group
         message = ngettext(
             "%(number)s task of %(function)s got a warning in %(range)s: %(title)s.",
             "%(number)s tasks of %(function)s got a warning in %(range)s: %(title)s.",
@@ -300,7 +301,7 @@ def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
             "range": describe_range(facts.range),
             "title": describe_kind(kind),
         }
-        level: Level = "notice" if kind in MINOR_KINDS else "warning"
+        level: Level = "notice" if group.is_minor else "warning"
         yield catalog.WARNED.item(message, first, level=level, function=function, number=number, subject=kind)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from django_dhara.database import sql
 from django_dhara.models.logs import IS_WARNING, WARNING_KIND
 from django_dhara.stats.aggregates import LIMIT_SECONDS
-from django_dhara.telemetry.task_warnings import WarningKind
+from django_dhara.telemetry.task_warnings import MINOR_KINDS, PER_RUN_KINDS, WarningKind
 
 #: Only this many of the newest warnings of each kind are read, so a flood of one kind cannot hide another.
 MAX_WARNINGS = 1000
@@ -23,10 +23,20 @@ class WarnedTasks(NamedTuple):
     first: datetime
     #: True if older warnings of this kind were not read.
     is_capped: bool
+    #: For `PER_RUN_KINDS`: True if one of the tasks has got the warning in several runs, at any time.
+    has_recurred: bool = False
+
+    @property
+    def is_minor(self) -> bool:
+        """Whether these warnings are only a note, which by default causes no alert."""
+        return self.kind in MINOR_KINDS or (self.kind in PER_RUN_KINDS and not self.has_recurred)
 
 
 _RECENTLY_WARNED = f"""/* dhara:stats_warned */
-SELECT kind, function, count(DISTINCT task_id), min(claimed_at), bool_or(is_capped)
+SELECT kind, function, count(DISTINCT task_id), min(claimed_at), bool_or(is_capped),
+       bool_or(kind = ANY (ARRAY{[kind.value for kind in PER_RUN_KINDS]}) AND (
+           SELECT count(*) > 1 FROM (SELECT * FROM dhara_log WHERE task_id = warning.task_id OFFSET 0) AS own
+           WHERE {IS_WARNING} AND {WARNING_KIND} = kind))
 FROM unnest(%(kinds)s::text[]) AS kind
 CROSS JOIN LATERAL (
     SELECT *, count(*) OVER () = {MAX_WARNINGS} AS is_capped FROM (

@@ -30,12 +30,16 @@ class WarningKind(TextChoices):
     VALUE_CHANGED = "value_changed", _("A value was changed to be stored")
     WAIT_CAUGHT = "wait_caught", _("The function went on after a wait")
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")
+    ENQUEUED_BEFORE_FAILURE = "enqueued_before_failure", _("A retry may repeat email or tasks")
+    QUERY_REFUSED = "query_refused", _("A query was refused after a timeout")
 
 
 #: These kinds are often harmless, so by default they cause no alert. A task that needs a lost result fails by itself.
 MINOR_KINDS = frozenset(
     {WarningKind.RESULT_LOST, WarningKind.VALUE_CHANGED, WarningKind.WAIT_CAUGHT, WarningKind.CLEANUP_UNFINISHED}
 )
+#: These kinds are minor until a task gets one in two runs. Their messages name the run, so that they are not merged.
+PER_RUN_KINDS = (WarningKind.ENQUEUED_BEFORE_FAILURE, WarningKind.QUERY_REFUSED)
 
 
 class TaskWarning(NamedTuple):
@@ -54,8 +58,12 @@ def describe_kind(kind: str) -> str:
     return str(dict(WarningKind.choices).get(kind, kind))
 
 
+def max_kept(kind: str) -> int:
+    return 2 if kind in PER_RUN_KINDS else MAX_PER_KIND
+
+
 def with_warning(warnings: tuple[TaskWarning, ...], new: TaskWarning) -> tuple[TaskWarning, ...]:
     """Add a warning in memory, by the same rules as in the database."""
     similar = [each for each in warnings if each.kind == new.kind]
-    replaced = [each for each in similar if each.message == new.message] or similar[MAX_PER_KIND - 1 :]
+    replaced = [each for each in similar if each.message == new.message] or similar[max_kept(new.kind) - 1 :]
     return (*(each for each in warnings if each not in replaced), new)

@@ -154,7 +154,9 @@ class MemoryBackend(QueueBackend):
 
     def enqueue_many(self, calls: Iterable[Call]) -> list[TaskResult]:
         """Validate all calls, then store them in order."""
-        return self.keep([build_row(self, call) for call in calls])
+        results = self.keep(rows := [build_row(self, call) for call in calls])
+        duplicates.note_if_repeatable(connections[self.settings.database], rows)
+        return results
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""

@@ -44,7 +44,7 @@ from django_dhara.durations import parse_time_or_duration
 from django_dhara.errors import Retry, Suspended, TaskFailed, add_note
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
-from django_dhara.logs.warn import warn_after_commit
+from django_dhara.logs.warn import warn_after_commit, warn_before_retry
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, execution
 from django_dhara.run.lost_writes import outcome_after_rollback
@@ -408,6 +408,7 @@ class Drain:
         state = run.settled or self._store.settle(run, _get_outcome(run))
         if state is State.COMPLETED and not isinstance(run.outcome, Completed):
             warn_after_commit(run, _get_outcome(run))
+        warn_before_retry(run, _get_outcome(run), state, run.effects.function)
         self._store.store_warnings(run)
         return state
 

@@ -29,7 +29,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Claim, Ending, RescuedTask, SettleResult
-from django_dhara.logs.warn import new_warning, warn_after_commit
+from django_dhara.logs.warn import new_warning, warn_after_commit, warn_before_retry
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
@@ -280,6 +280,7 @@ class Settler:
             warn_after_commit(run, ending.outcome)
             if error := getattr(ending.outcome, "error", None):
                 log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
+        warn_before_retry(run, ending.outcome, state, run.effects.function)
         for event in stats.events_for_ending(run.claim, ending, state, run.alias):
             self._failed += event.what == "failed"
             self._recorder.add(event)

@@ -759,6 +759,18 @@ def a_warning_is_stored_on_another_task(s, wrong):
     s.end("a")
 
 
+@breaks(warnings.only_a_retried_failure_repeats_its_enqueues)
+def the_last_failure_is_said_to_be_retried(s, wrong):
+    s.add("a", warnings.enqueue_and_fail).start("a").change("a", "DEAD" if wrong else "PENDING", failures=1)
+    s.note("warning", task_id="a", lease=-1, lines=[[1, 0, "WARNING", "enqueued_before_failure", "Run 1 failed"]])
+
+
+@breaks(warnings.only_a_timeout_leads_to_a_warning_about_a_query)
+def an_interruption_leaves_a_warning(s, wrong):
+    s.add("a", cutoffs.outlast).start("a").change("a", "PENDING", **{"interrupted" if wrong else "failures": 1})
+    s.note("warning", task_id="a", lease=-1, lines=[[1, 0, "WARNING", "query_refused", "Run 1 sent"]])
+
+
 @breaks(timeouts.every_run_takes_the_same_branch)
 def a_replay_does_not_time_out(s, wrong):
     s.add("a", timeouts.quote).event("price", id="a", lease=1, source="list")

@@ -10,12 +10,12 @@ from django.core.mail.backends import locmem
 from django.db import Error, OperationalError, connection, transaction
 from django.utils.log import AdminEmailHandler
 
-from django_dhara import revive
+from django_dhara import revive, task
 from django_dhara.compat import task_backends
 from django_dhara.mail import EmailBackend, content
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
-from django_dhara.testing import run_all
+from django_dhara.testing import run_all, run_one
 from tests.support.mail import backend, parse, run_once, send
 from tests.support.mail_settings import HAS_MAILERS, LOCMEM
 
@@ -152,6 +152,20 @@ def test_a_report_that_cannot_be_sent_is_enqueued_and_survives_a_rollback(smtp, 
         mail.mail_admins("Broken", "")
         transaction.set_rollback(True)
     assert (run_once().state, smtp.recipients) == ("COMPLETED", [[BOB]])
+
+
+@task
+def report_and_fail():
+    mail.mail_admins("Broken", "")
+    raise ValueError("failed on purpose")
+
+
+def test_an_enqueued_report_is_not_a_repeated_effect(smtp, admins, transactional_db):
+    smtp.replies["DATA"] = "451 Busy"
+    result = report_and_fail.enqueue()
+    run_one()
+    result.refresh()
+    assert (Row.objects.count(), len(result.errors), result.warnings) == (2, 1, ())
 
 
 def test_reports_about_dead_mail_do_not_loop(smtp, admins, transactional_db):

@@ -274,6 +274,6 @@ class _Pager:
     def _store_position_after(self, error: BaseException) -> None:
         """Keep the rows that were processed before an exception, without hiding that exception."""
         try:
-            self._steps.committed(self._store_position(is_done=False), may_interrupt=False)
+            self._steps.committed(self._store_position(is_done=False), may_interrupt=False, has_failed_row=True)
         except (Error, LeaseLost) as store_error:
             add_note(error, f"The last {self._count} rows will be processed again: {store_error}")

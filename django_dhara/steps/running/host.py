@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from django_dhara.logs.effects import Effects
 from django_dhara.logs.warn import WarnedRun
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ class StepSettings:
 
 class StepHost(WarnedRun, Protocol):
     """The run in which steps take place. `Run` in `run/state.py` implements it."""
+
+    effects: Effects
 
     def step_settings(self) -> StepSettings: ...
 

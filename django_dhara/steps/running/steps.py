@@ -86,6 +86,7 @@ class Steps:
         #: The names of the steps that have ended in this run, and the name of the one that is in progress.
         self._used_names: set[str] = set()
         self.active: str | None = None
+        run.effects.is_in_step = lambda: self.active is not None
         #: The step that is not atomic, and may have taken effect without being stored or failing by itself.
         self.unstored: str | None = None
         #: The name of the step that an `async def` function is awaiting.
@@ -160,6 +161,7 @@ class Steps:
                 self.unstored = None
             self.failures.catch(name, error)
             raise
+        self.run.effects.forget("row")
         self.decision.raise_if_decided()
         if self.run.cutoff is not None:  # its queries may have been refused, and the run can still have its lease
             raise TaskCanceled(f"the run was stopped during {name!r}")
@@ -507,10 +509,11 @@ class Steps:
         previous = self._records.get((record.kind, record.name))
         return self.size + record.size - (previous.size if previous else 0)
 
-    def committed(self, record: Record, *, may_interrupt: bool = True) -> None:
+    def committed(self, record: Record, *, may_interrupt: bool = True, has_failed_row: bool = False) -> None:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
         self._has_progressed, self.unstored, claim = True, None, self.run.claim
+        self.run.effects.forget(*(["step"] if has_failed_row else ["step", "row"]))
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():
             claim.failures = claim.lost = claim.interrupted = 0

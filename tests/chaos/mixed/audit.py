@@ -106,6 +106,7 @@ class Version(Stamp):
     state: str = "PENDING"
     lease: int = 0
     failures: int = 0
+    interrupted: int = field(default=0, repr=False)
     max_attempts: int = field(default=5, repr=False)
     error_class: str | None = None
     awaits: str | None = None

@@ -99,7 +99,7 @@ def _sessions_are_not_reset():
 
 @plant("threads write after their timeout", "cutoff")
 def _threads_write_after_their_timeout():
-    _module("run.cutoff").raise_if_cut_off = lambda: None
+    _module("run.cutoff").raise_if_cut_off = lambda alias=None: None
 
 
 @plant("steps are not atomic", "step")

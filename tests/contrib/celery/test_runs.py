@@ -775,3 +775,16 @@ def test_an_open_transaction_does_not_fail_the_task_under_the_new_defaults(new_d
     app.task(name="leave_open")(lambda: leave_open.func(True)).delay()
     [result] = run_all()
     assert (result.state, result.warnings[0].kind) == ("COMPLETED", "writes_lost")
+
+
+@pytest.mark.parametrize("options", [{}, {"task_id": "chosen"}])
+def test_a_retry_that_repeats_a_call_leaves_a_warning(app, add, either_backend, options):
+    @app.task(name="notify", bind=True)
+    def notify(self):
+        add.apply_async((1, 2), **options)
+        raise self.retry(countdown=60)
+
+    result = notify.delay().enqueued
+    run_all()
+    result.refresh()
+    assert [warning.kind for warning in result.warnings] == ["enqueued_before_failure"]

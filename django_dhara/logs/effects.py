@@ -1,0 +1,51 @@
+"""Tracks the email and tasks that a run has committed without keys, and that a retry would therefore enqueue again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+current_effects: ContextVar[Effects | None] = ContextVar("dhara_current_effects", default=None)
+
+
+class Effects:
+    #: The name of a function that a retry would enqueue again, or "" if there is none.
+    function = ""
+    is_in_step: Callable[[], bool] | None = None
+    #: Called when `function` changes. A child process tells its worker, since it may be killed at any time.
+    on_change: Callable[[str], None] | None = None
+
+    def __init__(self) -> None:
+        #: By the work that would be repeated: the whole "run", the current "step", or the current "row" of `each()`.
+        self._functions: dict[str, str] = {}
+
+    def add_on_commit(self, connection: Any, function: str) -> None:
+        scopes = ["step", "row"] if self.is_in_step and self.is_in_step() else ["run"]
+        add = partial(self._update, self._functions, scopes, function)
+        if connection.in_atomic_block:
+            connection.on_commit(add)
+        elif connection.autocommit or connection.connection is None:  # Django does not report a manual commit
+            add()
+
+    def forget(self, *scopes: str) -> None:
+        """Forget these scopes, or by default everything, including the enqueues whose commit is not reported yet."""
+        self._functions = self._functions if scopes else {}
+        self._update(self._functions, scopes, "")
+
+    def _update(self, functions: dict[str, str], scopes: Iterable[str], function: str) -> None:
+        functions.update(dict.fromkeys(scopes, function))
+        before, self.function = self.function, max(self._functions.copy().values(), default="")
+        if self.on_change and self.function != before:
+            self.on_change(self.function)
+
+
+@contextmanager
+def untracked() -> Iterator[None]:
+    token = current_effects.set(None)
+    try:
+        yield
+    finally:
+        current_effects.reset(token)
