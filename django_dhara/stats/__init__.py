@@ -16,6 +16,7 @@ metrics take every fact and threshold that they share from this package.
     limit_backlog.py    the tasks that are held back by limits
     limits.py           the current state of limits, their keys and pauses
     held_problems.py    the rules for held tasks that need attention
+    throttled.py        the functions that keep being throttled, and complete nothing
     warned.py           the tasks that have recently got a warning
     recovery.py         whether a failing function has recovered
     endings.py          how a problem has ended

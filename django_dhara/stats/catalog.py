@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_dhara.stats import endings
+from django_dhara.stats import endings, throttled
 from django_dhara.stats.attention_items import MAX_LISTED, AttentionItem, Level
 from django_dhara.telemetry.task_warnings import describe_kind
 
@@ -201,6 +201,10 @@ LIMIT_UNKNOWN = ProblemType(
 LINE_BEHIND = ProblemType(
     "line_behind", "warning", _LIMITS, needs=_HELD,
     describe_end=endings.describe_held, describe_more=_more_held, hidden_by=("held_unserved", "limit_unknown"),
+)  # fmt: skip
+THROTTLED = ProblemType(
+    "throttled", "warning", _LIMITS, needs=_HELD, describe_end=throttled.describe_end, describe_more=_more_held,
+    remedy=gettext_lazy("Check the quota and status of the service that it calls, and lower its rate if necessary."),
 )  # fmt: skip
 LIMIT_PAUSED = ProblemType(
     "limit_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,

@@ -26,7 +26,7 @@ from django_dhara.limits.holders import SLOT_HOLDERS
 from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import DeclaredLimit, Rule
 from django_dhara.models import PAUSED
-from django_dhara.stats import limit_backlog
+from django_dhara.stats import limit_backlog, throttled
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.tasks import registry
@@ -146,13 +146,15 @@ class LimitsSummary(NamedTuple):
     limits: list[LimitState]
     paused_functions: list[PausedFunction]
     backlogs: list[Backlog]
+    throttle_streaks: Sequence[tuple[Any, ...]] = ()
 
 
 def summarize_limits(execute: Execute, backend: str) -> LimitsSummary:
     """Read all limits, without their keys."""
     lanes = limit_backlog.backlogs(execute, backend)
     limits = _read_limit_states(execute, backend, declared_limits(execute, backend), lanes)
-    return LimitsSummary(limits, _paused_functions(execute, backend, lanes), lanes)
+    streaks = execute(throttled.STREAKS, {"backend": backend})
+    return LimitsSummary(limits, _paused_functions(execute, backend, lanes), lanes, streaks)
 
 
 def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:

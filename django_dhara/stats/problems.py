@@ -17,7 +17,7 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.operate import fleet
 from django_dhara.search.state_words import Pending
-from django_dhara.stats import catalog, held_problems, schedules
+from django_dhara.stats import catalog, held_problems, schedules, throttled
 from django_dhara.stats.aggregates import History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem, Level
 from django_dhara.stats.current import (
@@ -203,6 +203,9 @@ def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
             level, sentence = catalog.TYPES[problem.reason].level, held_problems.describe_problem(problem)
             depth, fields = problem.depth, (problem.backend, problem.queue, problem.function)
             yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number, problem.limit)
+        for function, since in throttled.find_throttled(summary):
+            sentence = _("%s keeps being throttled, and completes no runs.") % isolate_name(function)
+            yield catalog.THROTTLED.item(sentence, since, backend=summary.backend, function=function)
 
 
 class _Failure(NamedTuple):

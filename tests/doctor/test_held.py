@@ -54,3 +54,15 @@ def test_the_advice_restores_indexes_and_settings_of_limits_and_links(patient):
     for finding in found:
         patient.takes(finding)
     assert patient.is_well()
+
+
+def test_reports_a_function_that_keeps_being_throttled(patient, worker):
+    worker()
+    patient.database.add("add", 1)
+    patient.does(
+        f"UPDATE dhara_task SET state = 'HELD', line = E'pdf\\n', function = '{render.module_path}'",
+        "INSERT INTO dhara_limit_key (key, backend, stamp, tokens, counted_at, throttled_until, kept_until)"
+        " SELECT E'\\tthrottled', E'default\\t' || function, id, 3, now() - interval '4 min', now() + interval '1 h',"
+        " now() + interval '2 h' FROM dhara_task",
+    )
+    assert patient.has("dhara.D105").details == {"function": render.module_path}
