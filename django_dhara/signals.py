@@ -30,6 +30,9 @@ task_committed = Signal()
 attempt_failed = Signal()
 #: Sent when a failed task will be retried after `delay` seconds. Arguments: `task_result`, `delay`.
 task_retried = Signal()
+#: Sent for one of the runs that fail with a [lasting error](monitoring.md#lasting-failures), although its task will be
+#: retried. It has the same arguments and exception as `attempt_failed`.
+task_failing = Signal()
 #: Sent when a task becomes DEAD. Arguments: `task_result`. `sys.exc_info()` returns the exception of its last run, if
 #: there is one. Django's `task_finished` is sent too, but connecting to it costs more, because it is also sent for
 #: every COMPLETED task.

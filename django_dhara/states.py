@@ -119,6 +119,10 @@ TRANSITIONS: tuple[Transition, ...] = (
 RESOLVED = "resolved:"
 #: The prefix for an error that the function is expected to raise, as Celery's `throws` declares.
 EXPECTED = f"{RESOLVED}expected:"
+#: The suffix of a task's `error_fingerprint` if its function has asked for the retry; see `Failed.is_requested`.
+REQUESTED = ":requested"
+#: The error of a message that the mail server wants to be sent again later.
+MAIL_DEFERRED = "django_dhara.mail.delivery.MessageDeferred"
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +163,8 @@ class Failed:
     delay: float
     #: True if the run uses an attempt even on an unhealthy worker, because its function expects that.
     must_count: bool = field(default=False, compare=False, repr=False)
+    #: True if the retry is deliberate, so that the failure is not reported.
+    is_requested: bool = field(default=False, compare=False, repr=False)
     verb = "fail"
 
 
@@ -168,6 +174,7 @@ class TimedOut:
 
     error: Error
     delay: float
+    is_requested = False
     verb = "time out"
 
 

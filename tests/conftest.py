@@ -93,6 +93,7 @@ def _nothing_is_remembered(monkeypatch):
     for name in "_failure_throttle", "_dead_task_throttle":
         monkeypatch.setattr(log_receivers, name, throttle(*[log_receivers.SAME_FAILURE_SECONDS] * 2))
     caches = notify._last_sent_at, rate_tokens._declared_at, failover.primaries, failover._ranks
+    log_receivers._shown_errors.clear()
     for cache in *caches, probes._cache._results, probes._cache_without_shards._results:
         cache.clear()
 

@@ -71,4 +71,4 @@ if path := os.environ.get("DHARA_TEST_EVENTS"):
 
     report_to(path)
     INSTALLED_APPS.append("django_dhara.contrib.sentry")
-    DHARA |= {"SENTRY_ATTEMPTS": True}
+    DHARA |= {"SENTRY_ATTEMPTS": "DHARA_TEST_NO_ATTEMPTS" not in os.environ}

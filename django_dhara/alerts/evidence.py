@@ -31,7 +31,9 @@ LIMIT 1
 def find_error_class(database: str, incident: Incident) -> str:
     """Return the path of the latest error's class, or "" if the problem is not about errors."""
     rows: Any = ()
-    if incident.kind == "failing":
+    if incident.kind == "keeps_failing":
+        rows = [(path,) for path in incident.error_classes]
+    elif incident.kind == "failing":
         rows = sql.on(database)(LAST_ERROR, {"function": incident.function})
     elif incident.kind in ("dead", "schedule_dead", "upstream_dead"):
         rows = dead_letters(database, incident.function).order_by("-finished_at").values_list("error_class")[:1]

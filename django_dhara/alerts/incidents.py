@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -15,6 +15,10 @@ LEVELS = ("critical", "warning", "note")
 #: A change waits for others that are on their way, so that they share a message. It waits for at most this many times
 #: `ALERT_AFTER_SECONDS`.
 MAX_WAIT_FACTOR = 2
+#: The seconds before an incident is announced again, by how often that has happened in the last `MEMORY_SECONDS`.
+REPEAT_GAPS = (0, 300, 600, 1200)
+#: An error or a level that has been gone for this long is news again.
+MEMORY_SECONDS = 3600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,8 +46,12 @@ class Incident:
     ended_at: datetime | None = None
     #: When the problem began, if the database shows that. This can be long before a check saw it.
     since: datetime | None = None
-    #: The path of the latest error's class, if the problem is about errors. It is empty in an all-clear.
+    #: The path of the latest error's class, or with `is_worse`, of the new one. It is empty in an all-clear.
     error_class: str = ""
+    #: The paths of the error classes that the description of a failing function names.
+    error_classes: tuple[str, ...] = ()
+    #: True if the problem was announced before, and has since become critical or got a new class of error.
+    is_worse: bool = False
     #: How the problem has ended, with marked names.
     ending: str = ""
 
@@ -58,12 +66,14 @@ class Incident:
         return strip_isolates(self.sentence)
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {name: time.isoformat() for name in _TIMES if (time := getattr(self, name))}
+        times = {name: time.isoformat() for name in _TIMES if (time := getattr(self, name))}
+        return asdict(self) | times | {"error_classes": list(self.error_classes)}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Incident:
         values = {field.name: stored[field.name] for field in fields(cls) if field.name in stored}
         values |= {name: datetime.fromisoformat(stored[name]) for name in _TIMES if stored.get(name)}
+        values["error_classes"] = tuple(stored.get("error_classes", ()))
         return cls(**values)
 
 
@@ -88,7 +98,7 @@ class Tracker:
     """Follows the problems of one database from one check to the next.
 
     A problem is announced once it has been seen twice, at least `after` seconds apart. It ends once it has been gone
-    for `clear` seconds. So a problem that comes and goes is a single incident.
+    for `clear` seconds. So a problem that comes and goes is a single incident. It is announced again if it gets worse.
 
     Args:
         state: the `state` after the previous check.
@@ -100,11 +110,13 @@ class Tracker:
         self._suspected, self._announced = (
             {stored["key"]: Incident.from_json(stored) for stored in state.get(name, ())} for name in _LISTS
         )
+        self._told = {key: _Told(**told) for key, told in state.get("told", {}).items()}
 
     @property
     def state(self) -> dict[str, Any]:
         lists = zip(_LISTS, (self._suspected, self._announced), strict=True)
-        return {name: [incident.to_json() for incident in incidents.values()] for name, incidents in lists}
+        told = {key: asdict(told) for key, told in self._told.items() if key in self._announced}
+        return {name: [incident.to_json() for incident in each.values()] for name, each in lists} | {"told": told}
 
     @property
     def announced(self) -> list[Incident]:
@@ -133,7 +145,16 @@ class Tracker:
         present = [each for each in self._suspected.values() if not each.ended_at and each.key not in self._unknown]
         began = self._select_due(present, [each.began_at for each in present], self._after)
         self._announced |= {incident.key: self._suspected.pop(incident.key) for incident in began}
-        return began
+        return began + list(self._take_worse())
+
+    def _take_worse(self) -> Iterator[Incident]:
+        now = self._now.timestamp()
+        for key, incident in self._announced.items():
+            # A new incident has no record yet, and a worker of the previous release drops them all.
+            told = self._told.setdefault(key, _Told(dict.fromkeys(_symptoms(incident)), []))
+            if not incident.ended_at and key not in self._unknown and (news := told.take_news(incident, now)):
+                error_class = next((each for each in news if each in incident.error_classes), "")
+                yield replace(incident, is_worse=True, error_class=error_class)
 
     def take_ended(self) -> list[Incident]:
         """Return the announced incidents whose end to announce now."""
@@ -154,3 +175,30 @@ class Tracker:
 
 
 _LISTS = ("suspected", "announced")
+
+
+@dataclass(slots=True)
+class _Told:
+    """What has been announced about an incident. The times are timestamps."""
+
+    #: Its `_symptoms()`, each with the time since which it has been gone, or None.
+    symptoms: dict[str, float | None]
+    repeated_at: list[float]
+
+    def take_news(self, incident: Incident, now: float) -> list[str]:
+        """Return the symptoms to announce now."""
+        current, oldest = _symptoms(incident), now - MEMORY_SECONDS
+        remembered = {name: gone_at or now for name, gone_at in self.symptoms.items() if (gone_at or now) > oldest}
+        self.symptoms = {name: None if name in current else gone_at for name, gone_at in remembered.items()}
+        self.repeated_at = [time for time in self.repeated_at if time > oldest]
+        gap = REPEAT_GAPS[min(len(self.repeated_at), len(REPEAT_GAPS) - 1)]
+        news = [name for name in current if name not in self.symptoms]
+        if not news or now < max(self.repeated_at, default=0.0) + gap:
+            return []
+        self.symptoms |= dict.fromkeys(news)
+        self.repeated_at.append(now)
+        return news
+
+
+def _symptoms(incident: Incident) -> list[str]:
+    return [*incident.error_classes, *["critical"] * (incident.level == "critical")]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from hashlib import sha256
 from itertools import groupby
 from threading import Event, Thread
 from time import monotonic
@@ -14,6 +13,7 @@ import psycopg
 from django_dhara.alerts import channels, outbox, watch, web
 from django_dhara.alerts.direct import DirectAlert
 from django_dhara.conf import project
+from django_dhara.database import turns
 from django_dhara.database.sql import Execute
 from django_dhara.run import isolation
 from django_dhara.telemetry import log_lines
@@ -138,25 +138,7 @@ class Heartbeat(_ThreadedService):
             self.due_at = monotonic() + FIRST_HEARTBEAT_SECONDS
             return
         self.due_at = monotonic() + HEARTBEAT_GAP_SECONDS  # the other worker's request may fail
-        if not (self._is_burst or _take_heartbeat_turn(execute, self._url)):
+        if not (self._is_burst or turns.take_turn(execute, self._url, HEARTBEAT_GAP_SECONDS)):
             return
         self.due_at = monotonic() + HEARTBEAT_SECONDS
         self._start("heartbeat", partial(web.request, self._url))
-
-
-#: A time in the future means that the server's clock was set back.
-_HEARTBEAT_TURN = """/* dhara:heartbeat_turn */
-INSERT INTO dhara_heartbeat AS turn (id, requested_at) VALUES (%(id)s, statement_timestamp())
-ON CONFLICT (id) DO UPDATE SET requested_at = excluded.requested_at
-WHERE abs(extract(epoch FROM excluded.requested_at - turn.requested_at)) >= %(gap)s
-RETURNING true
-"""
-
-
-def _take_heartbeat_turn(execute: Execute, url: str) -> bool:
-    """Return whether this process may request the URL now, because no other one has just done so."""
-    id_ = int.from_bytes(sha256(url.encode()).digest()[:7])
-    try:
-        return bool(execute(_HEARTBEAT_TURN, {"id": id_, "gap": HEARTBEAT_GAP_SECONDS}))
-    except (psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
-        return True  # heartbeats go on during the upgrade that adds the table

@@ -62,10 +62,7 @@ def check(database: str) -> None:
     problems |= {each.key: each for each in _review_schedules(database, problems, tracker.announced)}
     levels = LEVELS[: LEVELS.index(settings.alert_level) + 1]
     tracker.see([each for each in problems.values() if each.level in levels], partial(_may_last, overview, problems))
-    began = [
-        replace(each, error_class=_read(database, partial(evidence.find_error_class, database, each)) or "")
-        for each in tracker.take_began()
-    ]
+    began = [each if each.is_worse else _with_error_class(database, each) for each in tracker.take_began()]
     ended = [_with_ending(database, overview, each, problems.get(each.key)) for each in tracker.take_ended()]
     alert = Alert(database, began, ended)
     if state | tracker.state != state:
@@ -83,6 +80,11 @@ def _read(database: str, read: Callable[[], _Result]) -> _Result | None:
         return None
 
 
+def _with_error_class(database: str, incident: Incident) -> Incident:
+    path = _read(database, partial(evidence.find_error_class, database, incident))
+    return replace(incident, error_class=path or "")
+
+
 def _review_failures(
     database: str, overview: stats.Overview, problems: dict[str, Incident], announced: list[Incident]
 ) -> Iterator[Incident]:
@@ -94,9 +96,9 @@ def _review_failures(
     if runs is None:
         yield from (replace(each, ended_at=None) for each in known)
         return
-    recent = overview.facts.lately.functions
+    current = {*overview.facts.lately.functions, *(each.function for each in overview.facts.lasting or ())}
     for each in listed:
-        if each.function not in recent and recovery.works_again(runs[each.function]):
+        if each.function not in current and recovery.works_again(runs[each.function]):
             yield replace(each, level="note")
     for each in known:
         minutes = runs[each.function]
@@ -161,4 +163,5 @@ def _find_problems(database: str, overview: stats.Overview, now: datetime) -> It
             function=item.function,
             began_at=now,
             since=item.since,
+            error_classes=item.error_classes,
         )

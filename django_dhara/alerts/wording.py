@@ -163,8 +163,11 @@ def _details(incident: Incident) -> str:
         span = format_duration(max(round(incident.ended_at.timestamp() - since.timestamp()), 1))
         return _("Began %(time)s, lasted %(span)s.") % {"time": _format_time(since), "span": span}
     text = _("Began %s.") % _format_time(since)
-    if incident.error_class:
-        text += " " + _("Last error: %s.") % isolate_name(incident.error_class.removeprefix("builtins."))
+    error = isolate_name(incident.error_class.removeprefix("builtins."))
+    if incident.is_worse:
+        text += " " + (_("New error: %s.") % error if incident.error_class else _("It has now become critical."))
+    elif incident.error_class and incident.error_classes != (incident.error_class,):
+        text += " " + _("Last error: %s.") % error
     return text
 
 

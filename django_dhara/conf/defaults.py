@@ -22,6 +22,7 @@ class Row(NamedTuple):
 ROWS = (
     Row("1.1", "retries", {"max_attempts": 20, "backoff_cap_seconds": 3600.0, "inherit_backoff": True}),
     Row("1.1", "long retries", {"retry_deadlines": True}),
+    Row("1.1", "lasting failures", {"report_after_failures": 5}),
     Row("1.1", "one attempt", {"start_once": True, "retry_commands": False}),
     Row("1.1", "last timeout", {"stop_last_attempt": True}),
     Row("1.1", "coroutines", {"async_connections": "auto"}),

@@ -108,6 +108,9 @@ class Options:
     #: Number of failed runs after which a task is marked DEAD. A lost run (one whose worker died or lost its lease)
     #: counts as a failure only if this option is set to 1.
     max_attempts: int = number_field(5, at_least=1, at_most=10_000)
+    #: Number of failures after which a task is [reported](monitoring.md#lasting-failures), although it will be retried;
+    #: 0 turns these reports off.
+    report_after_failures: int = number_field(0, at_least=0, at_most=10_000)
     #: A task with `max_attempts=1` does not start again after a shutdown has interrupted it, but is DEAD.
     start_once: bool = False
     #: A task from `command()` has `MAX_ATTEMPTS` attempts. If this is off, it has one, unless it sets `max_attempts`

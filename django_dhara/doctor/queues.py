@@ -11,8 +11,7 @@ from django_dhara.maintenance.pruner import get_retention_periods
 from django_dhara.models import SUSPECTED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.models.tasks import IS_UNRESOLVED
-from django_dhara.stats import aggregates, current
-from django_dhara.stats.rules import failure_level
+from django_dhara.stats import current, failures
 
 NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,
@@ -133,14 +132,24 @@ OFTEN_FAILING = ProblemType(
     "The function's tasks are delayed by retries.",
     _FAILING_REMEDY,
 )  # fmt: skip
+KEEPS_FAILING = ProblemType(
+    "dhara.D098", Severity.WARNING,
+    "Tasks keep failing",
+    "They will be DEAD once they run out of attempts.",
+    _FAILING_REMEDY,
+)  # fmt: skip
 
 
 def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
-    tallies = aggregates.read_function_totals(case.db.execute, case.alias, aggregates.RANGES["5m"])
-    for function, tally in sorted(tallies.items(), key=lambda item: -item[1].failed)[:100]:
-        if level := failure_level(tally.failed, tally.completed):
-            description = f"{tally.failed} of {tally.failed + tally.completed} runs of {function} in the last 5 minutes"
-            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(description, function=function)
+    failing = failures.find_failing(case.db.execute, case.alias)
+    for function, (level, tally, _sample) in sorted(failing.items(), key=lambda item: -item[1].tally.failed)[:100]:
+        description = f"{tally.failed} of {tally.failed + tally.completed} runs of {function} in the last 5 minutes"
+        yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).finding(description, function=function)
+    for each in failures.read_lasting_failures(case.db.execute, case.alias, case.options.report_after_failures)[:100]:
+        if each.function not in failing:
+            tasks = format_count(each.number, "task") + " or more" * each.is_capped
+            description = f"{tasks} of {each.function}, after {each.failures} or more attempts, with {each.error_class}"
+            yield KEEPS_FAILING.finding(description, function=each.function)
 
 
 NOT_RESCUED = ProblemType(

@@ -22,6 +22,7 @@ from django_dhara.lifecycle.resolve import IS_COPY, resolve_originals
 from django_dhara.lifecycle.suspicion import metadata_after_run_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (
+    REQUESTED,
     STORED_AS_NULL,
     CalledOff,
     Completed,
@@ -249,6 +250,8 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
     error: Error | None = None
     delay: float | None = None
     match outcome:
+        case Failed(is_requested=True):
+            error, delay = replace(outcome.error, fingerprint=outcome.error.fingerprint + REQUESTED), outcome.delay
         case Failed() | TimedOut():
             error, delay = outcome.error, outcome.delay
         case Discarded() | Interrupted():

@@ -45,7 +45,7 @@ class AlertMessage(models.Model):
 
 
 class HeartbeatTurn(models.Model):
-    """When a worker last requested a heartbeat URL. The id is a hash of the URL."""
+    """When a worker last requested a heartbeat URL or reported an error. The id is a hash of the URL or error."""
 
     id = models.BigIntegerField(primary_key=True)
     requested_at = models.DateTimeField()

@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEPT_UNTIL, SECTION, GinIndex, PostgresExpression
-from django_dhara.states import FINAL, NOT_NEEDED, QUEUED, RESOLVED, REVIVABLE, State
+from django_dhara.states import FINAL, NOT_NEEDED, QUEUED, REQUESTED, RESOLVED, REVIVABLE, State
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -37,6 +37,12 @@ REJOINED = (
 
 #: The model instances among a task's arguments, as the index `dhara_task_objects` has them; see `encoding/objects.py`.
 OBJECTS = "(metadata #> '{dhara.options,objects}')"
+
+#: The condition of the index `dhara_task_failed`: unfinished tasks whose last failure was not a deliberate retry.
+HAS_FAILED = (
+    "(failures > 0 AND finished_at IS NULL "
+    f"AND right(error_fingerprint, {len(REQUESTED)}) IS DISTINCT FROM '{REQUESTED}')"
+)
 
 #: With `state = 'DEAD'`, the raw SQL equivalent of `dead_letters()`.
 IS_UNRESOLVED = f"starts_with(error_fingerprint, '{RESOLVED}') IS NOT TRUE"
@@ -279,6 +285,11 @@ class Task(models.Model):
                 name="dhara_task_dead",
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),
                 condition=Q(state=State.DEAD),
+            ),
+            models.Index(
+                name="dhara_task_failed",
+                fields=("backend", "function", "failures"),
+                condition=Q(PostgresExpression(HAS_FAILED, models.BooleanField())),
             ),
             # The remaining indexes contain only tasks that use limits, flows, expiry, `keep`, `erase` or models.
             models.Index(

@@ -30,7 +30,7 @@ from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import call_while_handling, calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 from django_dhara.steps.running.steps import FOREVER
-from django_dhara.telemetry import tracing
+from django_dhara.telemetry import log_receivers, tracing
 
 Call = Callable[[], Any]
 
@@ -96,17 +96,20 @@ def _clear_frame(frame: FrameType) -> None:
             frame.clear()
 
 
-def settled_run_signals(run: Run, outcome: Outcome, state: State, raised: HeldException | None = None) -> list[Call]:
+def settled_run_signals(
+    run: Run, outcome: Outcome, state: State, raised: HeldException | None = None, *, forget: bool = True
+) -> list[Call]:
     """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
 
     Args:
-        raised: the run's exception, if it is held separately from the run. The last of the returned calls drops it.
+        raised: the run's exception, if it is held separately from the run.
+        forget: whether the last of the returned calls drops `raised`.
     """
     calls: list[Call] = [
         partial(_call_with_log_fields, call, run, outcome, state)
         for call in _build_signal_calls(run, outcome, state, raised or run)
     ]
-    return [*calls, raised.forget] if raised else calls
+    return [*calls, raised.forget] if raised and forget else calls
 
 
 def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
@@ -210,6 +213,45 @@ def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:
     return build_run_result(
         run, state, *errors, finished_at=finished_at, return_value=value, reason=getattr(outcome, "reason", None)
     )
+
+
+class FailureReport:
+    """A failed run that may yet be announced with `task_failing`. Its methods are for the signal thread."""
+
+    def __init__(self, run: Run, outcome: Failed | TimedOut, state: State, raised: HeldException | None) -> None:
+        self.run, self.outcome, self._state, self._raised = run, outcome, state, raised
+        self._exception = None if raised is None else raised.exception
+        #: A timeout loses its traceback together with its local variables.
+        self._traceback = None if self._exception is None else _TRACEBACK.__get__(self._exception)
+
+    def send(self) -> None:
+        call: Call = self._announce
+        if self._exception is not None:
+            call = partial(call_while_handling, BaseException.with_traceback(self._exception, self._traceback), call)
+        _call_with_log_fields(call, self.run, self.outcome, self._state)
+
+    def _announce(self) -> None:
+        """As for a dead task, the log comes last. Sentry would drop an exception that it has seen in a log record."""
+        result = _build_final_result(self.run, self.outcome, self._state)
+        error, delay = self.outcome.error, self.outcome.delay
+        send_signal(signals.task_failing, self.run.backend, task_result=result, error=error, delay=delay)
+        log_receivers.log_task_failing(result, error, delay)
+
+    def clear_locals(self) -> None:
+        if self._raised:
+            self._raised.forget()
+
+    def forget(self) -> None:
+        self.clear_locals()
+        self._exception = self._traceback = None
+
+
+def only_frees_memory(call: Call) -> bool:
+    return getattr(call, "__func__", None) in (HeldException.forget, FailureReport.forget, FailureReport.clear_locals)
+
+
+#: Reads an exception's traceback without calling any code of its class.
+_TRACEBACK = vars(BaseException)["__traceback__"]
 
 
 def rescued_task_signals(backend: type, database: str, rescued: list[RescuedTask]) -> list[Call]:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 
 from django_dhara import retry
 from django_dhara.compat import TaskError
-from django_dhara.errors import Retry, Snooze
+from django_dhara.errors import ChildDied, Retry, Snooze
 from django_dhara.run import deadlines
 from django_dhara.run.context import build_run_result
-from django_dhara.states import Error, State
+from django_dhara.states import MAIL_DEFERRED, Error, State
+from django_dhara.tasks.celery_hints import is_celery_function
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry import log_lines
 
@@ -65,6 +66,16 @@ def _ask_policy(run: Run, policy: retry.Backoff | None, error: BaseException, de
     if policy_error is not None:
         log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=policy_error)
     return seconds
+
+
+def is_requested(run: Run, error: BaseException, described: Error) -> bool:
+    """Return whether the function or a mail server has asked for the retry that follows this error."""
+    if run.claim.failures + 1 >= run.claim.max_attempts:
+        return False
+    if issubclass(type(error), Retry) or described.class_path == MAIL_DEFERRED:
+        return True
+    # Apart from a crash, only `retry()` and `autoretry_for` make a Celery task run again.
+    return run.task is not None and is_celery_function(run.task.func) and type(error) is not ChildDied
 
 
 def get_requested_delay(error: Snooze | Retry) -> float:

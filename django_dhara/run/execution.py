@@ -453,7 +453,8 @@ def _outcome_of_error(run: Run, error: BaseException) -> Outcome:
     if delay is None and run.task and issubclass(type(error), getattr(run.task.func, "dhara_expected_errors", ())):
         error_info = replace(error_info, fingerprint=EXPECTED + error_info.fingerprint)
     must_count = run.expects_no_retry or isinstance(error, Retry)
-    return Discarded(error_info) if delay is None else Failed(error_info, delay, must_count)
+    is_requested = backoff.is_requested(run, error, error_info)
+    return Discarded(error_info) if delay is None else Failed(error_info, delay, must_count, is_requested)
 
 
 def _is_stopped_program(error: BaseException) -> bool:

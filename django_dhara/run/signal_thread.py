@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 from django_dhara.run import isolation, stacks, stuck_handlers
-from django_dhara.run.announcements import Call, HeldException
+from django_dhara.run.announcements import Call, only_frees_memory
 from django_dhara.run.executors import FailCallback, start_thread
 from django_dhara.telemetry import log_lines
 
@@ -109,7 +109,7 @@ class SignalThread:
         return next((thread for thread in (self._thread, *slow) if thread.is_alive()), None)
 
     def _drop_remaining_calls(self) -> None:
-        calls = [call for call in self._take_all() if not isinstance(getattr(call, "__self__", None), HeldException)]
+        calls = [call for call in self._take_all() if not only_frees_memory(call)]
         self._waiting.put(None)  # the thread may be waiting for the one that was just taken
         records: list[Call] = [call for call in calls if isinstance(call, _WriteRecord)]
         count = len(calls) - len(records) + len(self._stuck)

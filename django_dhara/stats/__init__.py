@@ -18,6 +18,7 @@ metrics take every fact and threshold that they share from this package.
     held_problems.py    the rules for held tasks that need attention
     throttled.py        the functions that keep being throttled, and complete nothing
     warned.py           the tasks that have recently got a warning
+    failures.py         the errors of failed runs, and which of those runs count
     recovery.py         whether a failing function has recovered
     endings.py          how a problem has ended
     catalog.py          one record for each kind of problem

@@ -31,3 +31,5 @@ class AttentionItem:
     number: int = 0
     #: Tells apart items whose other fields are equal: a worker, a limit, a topic, a snapshot or a kind of warning.
     subject: str = ""
+    #: The paths of the error classes behind a failing function, the commonest first.
+    error_classes: tuple[str, ...] = ()

@@ -152,11 +152,20 @@ def _warning_filters(item: AttentionItem) -> dict[str, str]:
     return {"q": f"warning:{item.subject if item.function else 'any'}", "function": item.function}
 
 
+_READ_ERRORS = gettext_lazy("Read the errors of its tasks.")
 FAILING = ProblemType(
     "failing", "warning",
     _tasks(gettext_lazy("Failed tasks"), lambda item: {"function": item.function, "errors": "yes"}),
-    needs=("past", "lately"), remedy=gettext_lazy("Read the errors of its tasks."),
+    needs=("past", "lately", "errors"), remedy=_READ_ERRORS,
     describe_end=endings.describe_function, describe_more=_more_functions,
+)  # fmt: skip
+KEEPS_FAILING = ProblemType(
+    "keeps_failing", "warning",
+    _tasks(
+        gettext_lazy("Failed tasks"),
+        lambda item: {"function": item.function, "q": "state:pending,held,running error:any"},
+    ),
+    needs=("lasting",), remedy=_READ_ERRORS, describe_end=endings.describe_lasting_failures, continues="failing",
 )  # fmt: skip
 DEAD = ProblemType(
     "dead", "warning", _DEAD_TASKS, needs=("died",),

@@ -367,14 +367,18 @@ def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -
 
 def overdue_leases(alias: str, backend: str | None) -> dict[str, tuple[int, float]]:
     """Return `count_overdue_leases()` for one backend, or for all that TASKS has in this database."""
+    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        return {name: count_overdue_leases(execute, name, each) for name, each in options_of(alias, backend).items()}
+
+
+def options_of(alias: str, backend: str | None) -> dict[str, Options]:
+    """Return the options of one backend, or of all that TASKS has in this database."""
     parameters: Any = getattr(settings, "TASKS", {})
-    backends = {
+    return {
         name: read_options(name, parameters[name].get("OPTIONS", {}))
         for name, database in configured_databases()
         if database == alias and backend in (None, name)
     }
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
-        return {name: count_overdue_leases(execute, name, options) for name, options in backends.items()}
 
 
 class DeadTasks(NamedTuple):

@@ -76,6 +76,13 @@ def _describe_runs(ended: Ended) -> str:
     }
 
 
+def describe_lasting_failures(ended: Ended) -> str:
+    text = _("No task of %s keeps failing now.") % ended.name
+    if dead_letters(ended.database, ended.function).filter(finished_at__gt=ended.began_at).exists():
+        text += " " + _("Some of its tasks have died in the meantime.")
+    return text
+
+
 def describe_dead(ended: Ended) -> str:
     return _describe_dead_letters(ended) + _describe_retries(ended)
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TypeVar
 
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
-from django_dhara.stats import aggregates, current, problems
+from django_dhara.stats import aggregates, current, failures, problems
 from django_dhara.stats.aggregates import RANGES, History, Range
 from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
@@ -86,8 +86,27 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     warned = load_section(data.slow, "warnings", lambda: count_recently_warned(alias, backend, range_.seconds))
     current_state = (data.standing, data.waiting, data.workers, dead_tasks, holders)
     facts = Facts(now, range_, data.past, *current_state, recent_history, data.agenda, data.held, overdue, warned)
-    data.facts, data.attention = facts, problems.find_attention_items(facts)
+    failed_runs = load_section(data.slow, "errors", lambda: _read_failed_runs(alias, backend, facts))
+    lasting = load_section(data.slow, "lasting", lambda: _read_lasting_failures(alias, backend))
+    data.facts = replace(facts, failed_runs=failed_runs, lasting=lasting)
+    data.attention = problems.find_attention_items(data.facts)
     return data
+
+
+def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:
+    if not (functions := {failure.function for failure in problems.find_failures(facts)}):
+        return {}
+    with sql.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
+        return failures.read_failed_runs(execute, backend, functions, facts.range.seconds)
+
+
+def _read_lasting_failures(alias: str, backend: str | None) -> list[failures.LastingFailures]:
+    with sql.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
+        return [
+            group
+            for name, options in current.options_of(alias, backend).items()
+            for group in failures.read_lasting_failures(execute, name, options.report_after_failures)
+        ]
 
 
 def load_section(slow: list[str], name: str, load: Callable[[], _Section]) -> _Section | None:

@@ -5,7 +5,7 @@ This module runs no queries. It uses the data that `aggregates`, `current`, `sch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,8 +17,8 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.operate import fleet
 from django_dhara.search.state_words import Pending
-from django_dhara.stats import catalog, held_problems, schedules, throttled
-from django_dhara.stats.aggregates import History, Range, Tally
+from django_dhara.stats import catalog, failures, held_problems, schedules, throttled
+from django_dhara.stats.aggregates import RANGES, History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem, Level
 from django_dhara.stats.current import (
     COUNT_LIMIT,
@@ -55,6 +55,9 @@ class Facts:
     #: For each backend, the number of runs that nobody rescues, and the seconds since the first lease expired.
     overdue: Mapping[str, tuple[int, float]] | None = None
     warned: Sequence[WarnedTasks] | None = None
+    #: A sample of the failed runs of each function that has many.
+    failed_runs: Mapping[str, Sequence[failures.FailedRuns]] | None = None
+    lasting: Sequence[failures.LastingFailures] | None = None
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
@@ -96,6 +99,7 @@ def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
         _check_overdue_leases,
         _check_current_failures,
         _check_past_failures,
+        _check_lasting_failures,
         _check_dead_tasks,
         _check_warnings,
         _check_held_tasks,
@@ -208,7 +212,7 @@ def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
             yield catalog.THROTTLED.item(sentence, since, backend=summary.backend, function=function)
 
 
-class _Failure(NamedTuple):
+class Failure(NamedTuple):
     """A function with many failed runs in a period."""
 
     function: str
@@ -217,46 +221,66 @@ class _Failure(NamedTuple):
     level: Level
     #: The function's runs in the last 5 minutes, or in the whole period if the recent ones could not be loaded.
     recent: Tally
-
-    @property
-    def has_recovered(self) -> bool:
-        """Whether the function has recovered, meaning that few or none of its recent runs failed."""
-        return self.recent.failure_share < FAILED_SHARE
+    #: Whether the function has recovered, meaning that few or none of its recent runs failed.
+    has_recovered: bool
+    error_classes: list[str]
 
 
-def _find_failures(facts: Facts) -> Iterator[_Failure]:
-    seen_functions = set()
-    for past in filter(None, (facts.lately, facts.past)):
-        for function, tally in past.functions.items():
-            if function not in seen_functions and (level := failure_level(tally.failed, tally.completed)):
-                seen_functions.add(function)
-                recent_tally = facts.lately.functions.get(function, Tally()) if facts.lately else tally
-                yield _Failure(function, tally, past.range, level, recent_tally)
+def find_failures(facts: Facts) -> Iterator[Failure]:
+    """Yield the functions with many failed runs. If too few of those count, the level is only "notice"."""
+    periods = [(past.range, past.functions) for past in (facts.lately, facts.past) if past]
+    for function in dict.fromkeys(name for _range, tallies in periods for name in tallies):
+        own = [(range_, tallies.get(function, Tally())) for range_, tallies in periods]
+        if many := [(range_, tally) for range_, tally in own if failure_level(tally.failed, tally.completed)]:
+            yield _judge_failures(facts, function, many, own[0])
+
+
+def _judge_failures(
+    facts: Facts, function: str, many: list[tuple[Range, Tally]], recent: tuple[Range, Tally]
+) -> Failure:
+    def sample(range_: Range) -> list[failures.FailedRuns]:
+        runs = (facts.failed_runs or {}).get(function, ())
+        return [each for each in runs if each.is_recent or range_ != RANGES["5m"]]
+
+    def count(range_: Range, tally: Tally) -> int:
+        return failures.count_failed(tally, sample(range_))
+
+    range_, tally = next((period for period in many if failure_level(count(*period), period[1].completed)), many[0])
+    level: Level = failure_level(count(range_, tally), tally.completed) or "notice"
+    failed = count(*recent)
+    has_recovered = level == "notice" or failed < FAILED_SHARE * max(failed + recent[1].completed, 1)
+    lasting = [each.error_class for each in facts.lasting or () if each.function == function]
+    errors = [*dict.fromkeys(failures.main_errors(sample(range_)) + lasting)]
+    return Failure(function, tally, range_, level, recent[1], has_recovered, errors)
 
 
 def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
-    for failure in _find_failures(facts):
+    for failure in find_failures(facts):
         if not failure.has_recovered:
             message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) failed in %(range)s.")
             yield _failure_item(failure, message, failure.level)
 
 
 def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
-    """Report functions that failed earlier in the period.
+    """Report functions that failed earlier in the period, unless they are listed for tasks that keep failing.
 
     If a function has succeeded recently, the item is only a notice. If not, it may still be broken, so it ranks higher.
     """
-    for failure in _find_failures(facts):
-        if failure.has_recovered:
+    lasting = {each.function for each in facts.lasting or ()}
+    for failure in find_failures(facts):
+        if failure.has_recovered and (_is_serious(failure) or failure.function not in lasting):
             message = _(
                 "%(function)s failed in %(failed)s of %(runs)s runs (%(share)s) in %(range)s. "
                 "Failed runs in the last 5 minutes: %(recent_failures)s."
             )
-            has_succeeded = failure.recent.completed > 0
-            yield _failure_item(failure, message, "notice" if has_succeeded else failure.level)
+            yield _failure_item(failure, message, failure.level if _is_serious(failure) else "notice")
 
 
-def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
+def _is_serious(failure: Failure) -> bool:
+    return failure.level != "notice" and not (failure.has_recovered and failure.recent.completed)
+
+
+def _failure_item(failure: Failure, sentence: str, level: Level) -> AttentionItem:
     function, tally, recent = failure.function, failure.tally, failure.recent
     recent_counts = {"done": format_number(recent.failed), "of": format_number(recent.completed + recent.failed)}
     message = sentence % {
@@ -267,7 +291,34 @@ def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionIt
         "range": describe_range(failure.range),
         "recent_failures": _("%(done)s of %(of)s") % recent_counts,
     }
-    return catalog.FAILING.item(message, tally.failing_since, level=level, function=function, number=tally.failed)
+    item = catalog.FAILING.item(message, tally.failing_since, level=level, function=function, number=tally.failed)
+    return _with_errors(item, failure.error_classes)
+
+
+def _check_lasting_failures(facts: Facts) -> Iterator[AttentionItem]:
+    listed = {failure.function for failure in find_failures(facts) if _is_serious(failure)}
+    for function in sorted({each.function for each in facts.lasting or ()} - listed):
+        groups = [each for each in facts.lasting or () if each.function == function]
+        number = sum(each.number for each in groups)
+        message = ngettext(
+            "%(number)s task of %(function)s keeps failing. Failed attempts: %(failures)s.",
+            "%(number)s tasks of %(function)s keep failing. Failed attempts of each: %(failures)s or more.",
+            number,
+        ) % {
+            "number": format_number(number) + "+" * any(each.is_capped for each in groups),
+            "function": isolate_name(function),
+            "failures": format_number(min(each.failures for each in groups)),
+        }
+        item = catalog.KEEPS_FAILING.item(message, None, function=function, number=number)
+        yield _with_errors(item, [each.error_class for each in groups])
+
+
+def _with_errors(item: AttentionItem, error_classes: Iterable[str]) -> AttentionItem:
+    if not (paths := tuple(dict.fromkeys(filter(None, error_classes)))):
+        return item
+    names = _join_names([isolate_name(path.removeprefix("builtins.")) for path in paths])
+    addition = ngettext("Error: %s.", "Errors: %s.", len(paths)) % names
+    return replace(item, sentence=f"{item.sentence} {addition}", error_classes=paths)
 
 
 def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[AttentionItem]:

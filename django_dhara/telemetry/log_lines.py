@@ -192,6 +192,14 @@ RUNS_FAILED = _task_event(
     INFO,
     "%(function)s failed %(count)d more time(s) with the same error: %(error_class)s, fingerprint %(fingerprint)s",
 )
+TASK_FAILING = _task_event(
+    "task.failing",
+    ERROR,
+    "%(function)s keeps failing with %(error_class)s: %(error_message)s. Task %(task_id)s failed on attempt "
+    "%(attempt)d, and will run again in %(delay).1f s. This error is reported once an hour",
+    *_RUN,
+    *_ERROR,
+)
 TASK_CANCELED = _task_event("task.canceled", INFO, "Task %(task_id)s (%(function)s) was canceled", *_RUN)
 TASK_RESCUED = _task_event(
     "task.rescued",

@@ -3,7 +3,8 @@
 Workers log their own events to `django_dhara.worker`. docs/reference/log-events.md lists all events.
 
 Successful runs are not logged here: at thousands of tasks a second, logging would cost more than running them. Runs
-that fail in the same way are logged once, and then counted until the worker's next summary.
+that fail in the same way are logged once, and then counted until the worker's next summary. With DEBUG, the
+first of them has its traceback.
 
 Django's own receiver of `task_finished` logs DEAD tasks at ERROR to `django.tasks`. A filter adds our event name and
 fields to its records. If several tasks die with the same error, only the first in each minute is logged with a
@@ -13,8 +14,10 @@ traceback.
 from __future__ import annotations
 
 import logging
+import sys
 from typing import Any
 
+from django.conf import settings
 from django.dispatch import Signal, receiver
 
 from django_dhara import signals
@@ -27,6 +30,8 @@ from django_dhara.telemetry.optimizations import is_usable
 SAME_FAILURE_SECONDS = 60.0
 _failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 _dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
+#: The functions and fingerprints of the errors whose traceback has been logged because DEBUG is on.
+_shown_errors: set[tuple[str, str]] = set()
 
 
 @receiver(signals.attempt_failed)
@@ -37,18 +42,34 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
         return
     if suppressed_count:
         _log_repeated(function, error.class_path, error.fingerprint, suppressed_count)
-    fields = {
+    then = "it will not run again" if delay is None else f"it will run again in {delay:.1f} s"
+    shows_traceback = settings.DEBUG and delay is not None and _is_new_error(function, error.fingerprint)
+    fields = _failure_fields(task_result, error, delay)
+    log_lines.RUN_FAILED.log(**fields, then=then, exc_info=sys.exception() if shows_traceback else None)
+
+
+def log_task_failing(task_result: Any, error: Any, delay: float) -> None:
+    log_lines.TASK_FAILING.log(**_failure_fields(task_result, error, delay), exc_info=sys.exception())
+
+
+def _failure_fields(task_result: Any, error: Any, delay: float | None) -> dict[str, Any]:
+    return {
+        **signals.current_log_fields.get(),
         "task_id": task_result.id,
-        "function": function,
+        "function": task_result.task.module_path,
         "queue": task_result.task.queue_name,
         "attempt": task_result.attempts,
         "error_class": error.class_path,
         "error_message": error.message,
         "fingerprint": error.fingerprint,
         "delay": delay,
-        "then": "it will not run again" if delay is None else f"it will run again in {delay:.1f} s",
     }
-    log_lines.RUN_FAILED.log(**{**signals.current_log_fields.get(), **fields})
+
+
+def _is_new_error(function: str, fingerprint: str) -> bool:
+    is_new = (function, fingerprint) not in _shown_errors
+    _shown_errors.add((function, fingerprint))
+    return is_new
 
 
 def log_every_failure() -> None:

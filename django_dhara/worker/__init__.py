@@ -11,7 +11,7 @@ The rest are details:
     service.py     the interface of the services that the loop runs
     claim/         prefetching, notifications and the claim statements
     lease/         renewals
-    settle/        progress, the settle thread, and the tasks that wait for a settled one
+    settle/        progress, the settle thread, lasting failures, and the tasks that wait for a settled one
     control/       connecting, commands, stopping and statistics
 """
 

@@ -192,6 +192,7 @@ class Worker:
         session, execute = self._session, self._session.execute
         runs, claims, settler, releaser = self._runs, self._claims, self._settler, self._releaser
         reports, logs, commands, drain = self._reports, self._reports.logs, self._commands, self._drain
+        failures = settler.failures
         local, urgent, other, guarded = (partial(Duty, needs) for needs in Needs)
         collect_settled = partial(self._call_and_log_errors, settler.process_finished_job)
         requeue = partial(settler.requeue_unconfirmed_claims, execute)
@@ -215,6 +216,7 @@ class Worker:
             guarded(partial(releaser.tick, execute), lambda: releaser.due_at, finish=releaser.follow_up),
             other(partial(claims.claim, session), lambda: claims.due_at),
             other(partial(self._summary.write, execute), lambda: self._summary.due_at, finish=self._recorder.flush),
+            other(partial(failures.check_if_due, execute), lambda: failures.due_at, finish=failures.check),
             other(partial(drain.write, execute), finish=self.registration.mark_stopped),
             other(partial(logs.write, execute, self.id), finish=partial(logs.finish, worker=self.id)),
             *map(self._duty_for, self.services),

@@ -37,6 +37,7 @@ from django_dhara.states import FINAL, Completed, Error, HandedBack, Lost, Snooz
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.settle.batch_size import BatchSize
+from django_dhara.worker.settle.lasting_failures import LastingFailures
 from django_dhara.worker.settle.settle_thread import Job, SettleThread
 
 if TYPE_CHECKING:
@@ -100,6 +101,7 @@ class Settler:
         self._worker, self._runs, self._reports, self._recorder = worker, runs, reports, recorder
         self._settle_thread, self._listener = settle_thread, listener or SettleListener()
         self._max_interrupted = options.max_interrupted
+        self.failures = LastingFailures(options.report_after_failures, recorder, runs.run_on_signal_thread)
         #: The start time and the runs of each job on the settle thread, oldest first.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
         self._batch_size = BatchSize(MAX_RUNS)
@@ -289,8 +291,10 @@ class Settler:
             return
         if self._logs_runs:
             log_lines.RUN_ENDED.log(**announcements.run_log_fields(run, ending.outcome, state))
+        raised = self._runs.pop_exception(run)
         self._runs.run_on_signal_thread(
-            *announcements.settled_run_signals(run, ending.outcome, state, self._runs.pop_exception(run))
+            *announcements.settled_run_signals(run, ending.outcome, state, raised, forget=False),
+            *self.failures.add(run, ending.outcome, state, raised),
         )
 
     def _announce_loss(self, run: Run, state: State) -> None:

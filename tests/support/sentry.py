@@ -15,6 +15,7 @@ def listening(settings, **options):
     listener.install()
     yield found
     signals.task_dead.disconnect(dispatch_uid=listener._UID)
+    signals.task_failing.disconnect(dispatch_uid=listener._UID)
     signals.attempt_failed.disconnect(dispatch_uid=listener._UID)
     tracing.isolate_with(None)
     sentry_sdk.get_client().close()

@@ -1,4 +1,4 @@
-"""Reports DEAD tasks to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it also reports failed runs that will be retried.
+"""Reports DEAD tasks and lasting failures to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it reports every failed run.
 
 Events are grouped by function and error fingerprint, as in the admin and the log, so that a thousand tasks with the
 same error appear as one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.
@@ -33,6 +33,7 @@ def install() -> None:
     """Start sending events. The project may initialize Sentry's client before or after this call."""
     tracing.isolate_with(_isolate_run)
     signals.task_dead.connect(report_dead, dispatch_uid=_UID)
+    signals.task_failing.connect(report_failing, dispatch_uid=_UID)
     if project.read_with_fallbacks().sentry_attempts:
         signals.attempt_failed.connect(report_failed, dispatch_uid=_UID)
     if filter_event not in _installed_processors:
@@ -84,16 +85,22 @@ def filter_event(event: Event, hint: Hint) -> Event | None:
 
 
 def _is_reported_already(record: object) -> bool:
-    """Return whether a log record is about a failure that `report_dead` or `report_error` reports."""
+    """Return whether a log record is about a failure that this module reports itself."""
     name = getattr(record, "dhara_event", "")
     is_dead_task = name == log_lines.TASK_DEAD.name and hasattr(record, "dhara_outcome")
-    return is_dead_task or name == log_lines.CELERY_EAGER_FAILED.name
+    return is_dead_task or name in (log_lines.TASK_FAILING.name, log_lines.CELERY_EAGER_FAILED.name)
 
 
 def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a DEAD task to Sentry. This is a receiver for `task_dead`."""
     if not signals.is_failure_expected():
         _send_event(task_result, "error")
+
+
+def report_failing(sender: type, *, task_result: Any, **kwargs: Any) -> None:
+    """Report a lasting failure to Sentry. This is a receiver for `task_failing`."""
+    # Sentry drops an exception that it has got before, as it has from `report_failed`.
+    _send_event(task_result, "error", with_exception=not project.read_with_fallbacks().sentry_attempts)
 
 
 def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
@@ -112,7 +119,7 @@ def report_error(error: Exception) -> None:
         sentry_sdk.capture_exception(error)
 
 
-def _send_event(result: Any, level: str) -> None:
+def _send_event(result: Any, level: str, *, with_exception: bool = True) -> None:
     client = sentry_sdk.get_client()
     if not client.is_active():
         return
@@ -133,7 +140,7 @@ def _send_event(result: Any, level: str) -> None:
         if not include_arguments:
             scope.add_event_processor(arguments.without_arguments)
         error = sys.exc_info()[1]
-        if error is not None:
+        if error is not None and with_exception:
             scope.capture_exception(error)
         else:
             scope.capture_message(f"{function}: {class_path}")
