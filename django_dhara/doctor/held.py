@@ -13,7 +13,7 @@ from datetime import datetime
 from django_dhara.doctor import queues
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
-from django_dhara.stats import current, held_problems
+from django_dhara.stats import current, held_problems, throttled
 from django_dhara.stats.held_problems import HeldProblem
 
 NOT_SERVED = ProblemType(
@@ -49,6 +49,19 @@ UPSTREAM_DEAD = ProblemType(
     "Their flows cannot continue. When the retention period of the dead tasks ends, the waiting tasks are canceled.",
     "In the admin, read the errors of {function}. Retry its dead tasks, or discard them to cancel the waiting tasks.",
 )  # fmt: skip
+_THROTTLED_REMEDY = "Check the quota and status of the service that {function} calls, and lower its rate if necessary."
+THROTTLED = ProblemType(
+    "dhara.D105", Severity.ERROR,
+    "A function keeps being throttled, and completes no runs",
+    "The service may be refusing every request. A snooze uses no attempt, so the tasks can wait forever.",
+    _THROTTLED_REMEDY,
+)  # fmt: skip
+LONG_THROTTLE = ProblemType(
+    "dhara.D106", Severity.WARNING,
+    "A function is waiting for a long throttle",
+    "It completes no runs until then.",
+    _THROTTLED_REMEDY,
+)  # fmt: skip
 _PROBLEM_TYPES = {
     "held_unserved": NOT_SERVED,
     "limit_unknown": UNKNOWN_LIMIT,
@@ -63,6 +76,9 @@ def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
     for problem in held_problems.find_held_problems(summary, now, case.serves):
         if problem.reason in _PROBLEM_TYPES:
             yield _build_finding(problem, now)
+    for function, since, level in throttled.find_throttled(summary):
+        description = f"{function}, for {format_duration((now - since).total_seconds())}"
+        yield (THROTTLED if level == "harm" else LONG_THROTTLE).finding(description, function=function)
     due_queues = {backlog_entry.lane.queue for backlog_entry in summary.survey.backlogs if backlog_entry.depth.since}
     for queue in sorted((case.paused.keys() & due_queues) - case.ready_queues.keys()):
         description = (

@@ -1,4 +1,4 @@
-"""Checks for durable and throttled tasks that should no longer be waiting. A durable task's long wait is normal."""
+"""Checks for durable tasks that should no longer be waiting. A long wait is normal, and is not reported."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from django_dhara.database.link_sql import ANY_STATUS, OPEN
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
 from django_dhara.flows.waits import step_id_sql
-from django_dhara.stats import held_problems, throttled
 from django_dhara.steps.waiting import IS_ASLEEP, IS_WAIT
 
 #: How long an answer may go unnoticed, and how long a wait may outlast its deadline.
@@ -30,12 +29,6 @@ OVERDUE = ProblemType(
     "Tasks are still asleep more than an hour after the deadline of their wait",
     "Someone has snoozed them, or has changed their `run_at`. They notice the deadline only when they run again.",
     "If this is not intended, open the tasks in the admin and use Run now. One of them is {task}.",
-)  # fmt: skip
-THROTTLED = ProblemType(
-    "dhara.D105", Severity.WARNING,
-    "A function keeps being throttled, and completes no runs",
-    "The service that it calls may be refusing every request. A snooze uses no attempt, so its tasks can wait forever.",
-    "Check the quota and status of the service that {function} calls, and lower its rate if necessary.",
 )  # fmt: skip
 
 #: Groups the rows of `late`, each of which has a task and a time, by the function of their sleeping tasks.
@@ -79,8 +72,3 @@ def check_overdue_waits(case: BackendContext) -> Iterator[Finding]:
 
 def _describe(rows: list[Any]) -> str:
     return format_list([f"{row.n} of {row.function}, for up to {format_duration(row.seconds)}" for row in rows])
-
-
-def check_throttled_functions(case: BackendContext) -> Iterator[Finding]:
-    for function, since in throttled.find_throttled(held_problems.read_held_summary(case.db.execute, case.alias)):
-        yield THROTTLED.finding(f"{function}, since {since:%Y-%m-%d %H:%M %Z}", function=function)

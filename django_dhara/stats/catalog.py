@@ -209,7 +209,8 @@ LIMIT_UNKNOWN = ProblemType(
 )  # fmt: skip
 LINE_BEHIND = ProblemType(
     "line_behind", "warning", _LIMITS, needs=_HELD,
-    describe_end=endings.describe_held, describe_more=_more_held, hidden_by=("held_unserved", "limit_unknown"),
+    describe_end=endings.describe_held, describe_more=_more_held,
+    hidden_by=("held_unserved", "limit_unknown", "throttled"),
 )  # fmt: skip
 THROTTLED = ProblemType(
     "throttled", "warning", _LIMITS, needs=_HELD, describe_end=throttled.describe_end, describe_more=_more_held,

@@ -19,6 +19,7 @@ from django_dhara.models import PAUSED
 from django_dhara.stats import current, limits
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.stats.limits import LimitsSummary, PauseInfo
+from django_dhara.stats.throttled import find_throttled
 from django_dhara.tasks import registry
 
 #: Due tasks that no worker can claim are reported after this many seconds.
@@ -187,12 +188,13 @@ def _served_queue_problems(
     undeclared_limits = rules.limits_in_code(summary.backend).keys() - {
         limit.name for limit in summary.survey.limits if limit.is_live
     }
+    throttled = {function for function, *_rest in find_throttled(summary)}
     for function in sorted({backlog.lane.function for backlog in lanes}):
         function_backlogs = [backlog for backlog in lanes if backlog.lane.function == function]
         depth = _total_depth(function_backlogs)
         if names := {name for backlog in function_backlogs for name in backlog.names & undeclared_limits}:
             yield HeldProblem("limit_unknown", summary.backend, depth, queue, function, min(names))
-        elif lines := _long_lines(function_backlogs, now):
+        elif function not in throttled and (lines := _long_lines(function_backlogs, now)):
             is_stuck = all((task := summary.oldest.get(line.text)) and task.holds_up(line.lane) for line in lines)
             oldest = summary.oldest[lines[0].text] if is_stuck else None
             yield HeldProblem("line_behind", summary.backend, depth, queue, function, oldest=oldest)

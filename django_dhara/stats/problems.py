@@ -207,9 +207,9 @@ def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
             level, sentence = catalog.TYPES[problem.reason].level, held_problems.describe_problem(problem)
             depth, fields = problem.depth, (problem.backend, problem.queue, problem.function)
             yield AttentionItem(problem.reason, level, sentence, depth.since, *fields, depth.number, problem.limit)
-        for function, since in throttled.find_throttled(summary):
+        for function, since, level in throttled.find_throttled(summary):
             sentence = _("%s keeps being throttled, and completes no runs.") % isolate_name(function)
-            yield catalog.THROTTLED.item(sentence, since, backend=summary.backend, function=function)
+            yield catalog.THROTTLED.item(sentence, since, level=level, backend=summary.backend, function=function)
 
 
 class Failure(NamedTuple):

@@ -12,13 +12,15 @@ from django_dhara.limits.rate_tokens import STREAK_GAP, STREAK_KEY, has_runs_sql
 from django_dhara.models import Minute
 
 if TYPE_CHECKING:
+    from django_dhara.stats.attention_items import Level
     from django_dhara.stats.endings import Ended
     from django_dhara.stats.held_problems import HeldSummary
 
+_LATELY = "greatest(statement_timestamp() - interval '3 min', streak.counted_at + interval '1 min')"
 #: Selects the streaks that have lasted three minutes, with three throttles or a long one. Runs that were under way at a
 #: streak's start may have completed after it. The last column says if the function still snoozes.
 STREAKS = f"""/* dhara:stats_throttled */
-SELECT split_part(backend, E'\\t', 2), counted_at, {has_runs_sql("snoozed", "statement_timestamp() - interval '3 min'")}
+SELECT split_part(backend, E'\\t', 2), counted_at, {has_runs_sql("snoozed", _LATELY)}
 FROM dhara_limit_key AS streak
 WHERE key = '{STREAK_KEY}' AND split_part(backend, E'\\t', 1) = %(backend)s
   AND least(throttled_until, statement_timestamp()) >= counted_at + interval '3 min'
@@ -28,8 +30,11 @@ ORDER BY counted_at LIMIT 100
 """
 
 
-def find_throttled(held: HeldSummary) -> Iterator[tuple[str, datetime]]:
-    """Yield each such function with the start of its streak, unless it is paused or has no tasks left."""
+def find_throttled(held: HeldSummary) -> Iterator[tuple[str, datetime, Level]]:
+    """Yield each such function with the start of its streak, unless it is paused or has no tasks left.
+
+    The problem is critical if the refusals go on, and a warning while the function only waits for a long throttle.
+    """
     survey, due = held.survey, {backlog.lane for backlog in held.due}
     paused = {each.function for each in survey.paused_functions}
     paused |= {limit.name for limit in survey.limits if limit.whole.change.pause}
@@ -40,7 +45,7 @@ def find_throttled(held: HeldSummary) -> Iterator[tuple[str, datetime]]:
             if each.lane.function == function
         ]
         if function not in paused and any(may_start or [still_snoozes]):
-            yield function, since
+            yield function, since, "harm" if still_snoozes else "warning"
 
 
 def describe_end(ended: Ended) -> str:

@@ -427,9 +427,10 @@ def test_a_function_that_fails_less_and_less_often_is_resolved_only_by_a_complet
 @pytest.mark.parametrize("state", ["COMPLETED", "PENDING", "DEAD"])
 def test_a_recovery_within_the_minute_of_the_failures_is_noticed(webhook, state):
     function = a_minute(failed=30, completed=6).function
-    an_attempt(a_task(state, function=function, failures=5), ended_at=ago(20))
+    an_attempt(task := a_task(function=function, failures=5), ended_at=ago(20))
     a_task("COMPLETED", function=function)
     check()
+    Task.objects.filter(id=task.id).update(state=state, finished_at=None if state == "PENDING" else Now())
     let_minutes_pass(7)
     assert "failing" in webhook.kinds("began")
     assert webhook.kinds("ended") == ["failing"] * (state == "COMPLETED")
@@ -534,7 +535,8 @@ def test_an_alert_names_its_worst_problem_the_error_and_the_time(webhook, smtp, 
     assert f"Critical: {minute.function} is failing" in message["Subject"]
     assert "(and 1 more; " in message["Subject"]
     text = message.get_content()
-    assert f"Began {minute.minute + timedelta(hours=9):%Y-%m-%d %H:%M} JST. Last error: smtp.Refused." in text
+    assert f"Began {minute.minute + timedelta(hours=9):%Y-%m-%d %H:%M} JST. Read the errors" in text
+    assert "failed in the last 5 minutes. Error: smtp.Refused." in text
     assert "Last error: KeyError." in text
     assert "2 problems need attention (`send_receipt`)" in webhook.posted[0]["text"]
 

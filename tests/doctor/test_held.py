@@ -65,4 +65,9 @@ def test_reports_a_function_that_keeps_being_throttled(patient, worker):
         " SELECT E'\\tthrottled', E'default\\t' || function, id, 3, now() - interval '4 min', now() + interval '1 h',"
         " now() + interval '2 h' FROM dhara_task",
     )
+    assert patient.has("dhara.D106").details == {"function": render.module_path}
+    patient.does(
+        "INSERT INTO dhara_minute (minute, worker_id, backend, queue, function, snoozed)"
+        " SELECT date_trunc('minute', now()), id, backend, queue, function, 1 FROM dhara_task"
+    )
     assert patient.has("dhara.D105").details == {"function": render.module_path}

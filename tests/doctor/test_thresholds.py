@@ -19,7 +19,7 @@ from django_dhara.stats import held_problems, rules, schedules
 from django_dhara.tasks.backends import backend_of
 from tests.app.limited import render
 from tests.app.tasks import add
-from tests.support.rows import a_task, ago
+from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule
 from tests.support.worker_rows import worker_row
 
@@ -154,3 +154,8 @@ def test_no_alert_about_an_age_fires_before_the_doctor_reports_it(metric, second
     alerts = (Path(__file__).parents[2] / "deploy/prometheus/dhara.rules.yml").read_text(encoding="utf-8")
     [threshold] = re.findall(rf"\({metric}\) > (\d+)", alerts)
     assert int(threshold) >= seconds
+
+
+def test_a_task_keeps_failing(offset, new_defaults):
+    a_task(failures=5 + offset, run_at=ahead(60), error_class="builtins.KeyError")
+    assert doctor_finds("D098") == overview_shows("keeps_failing") == (offset > 0)

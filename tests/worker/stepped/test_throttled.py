@@ -98,7 +98,7 @@ def test_it_is_announced_once_and_ends_when_runs_complete(world, alerts):
     run(world, 4)
     [alert] = alerts
     sentence = f"{push.module_path} keeps being throttled, and completes no runs."
-    assert (alert.level, strip_isolates(alert.sentence)) == ("warning", sentence)
+    assert (alert.level, strip_isolates(alert.sentence)) == ("critical", sentence)
     REFUSED.clear()
     run(world, 7)
     assert [strip_isolates(each.ending) for each in alerts[1:]] == [f"{push.module_path} is completing runs again."]
@@ -171,3 +171,13 @@ def test_rare_throttles_are_no_problem(world, gap, minutes):
     push.enqueue(snooze=gap * MINUTE)
     world.start()
     assert not run(world, minutes)
+
+
+def test_one_long_throttle_is_a_warning_and_nobody_is_told_to_raise_the_limit(world):
+    REFUSED["acme"] = "86400"
+    push.enqueue()
+    world.start()
+    for seconds in 3 * MINUTE + 5, 2 * HOUR:
+        world.run(seconds, step=seconds / 10)
+        items = stats.overview("default", None, stats.RANGES["1h"]).attention
+        assert [(item.kind, item.level) for item in items] == [("throttled", "warning")]
