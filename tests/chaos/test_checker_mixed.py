@@ -573,6 +573,12 @@ def a_problem_is_announced_twice(s, wrong):
         s.event("alert", key="k", began_at=began_at, ended_at=ended_at)
 
 
+@breaks(alerts.an_error_is_reported_at_most_once_a_minute)
+def each_worker_reports_the_same_error(s, wrong):
+    for key in "kkk" if wrong else "abc":
+        s.event("report", key=key, error="builtins.KeyError")
+
+
 @breaks(pauses.nothing_starts_during_a_pause)
 def a_paused_limit_starts_a_task(s, wrong):
     s.add("a", limits.pooled_atomic).note("pause", verb="pause", subject="limit" if wrong else "queue").run("a")

@@ -67,7 +67,7 @@ def test_reports_a_function_that_keeps_being_throttled(patient, worker):
     )
     assert patient.has("dhara.D106").details == {"function": render.module_path}
     patient.does(
-        "INSERT INTO dhara_minute (minute, worker_id, backend, queue, function, snoozed)"
-        " SELECT date_trunc('minute', now()), id, backend, queue, function, 1 FROM dhara_task"
+        "INSERT INTO dhara_minute (minute, worker_id, backend, queue, function, snoozed, run_histogram, wait_histogram)"
+        " SELECT date_trunc('minute', now()), id, backend, queue, function, 1, '{}', '{}' FROM dhara_task"
     )
     assert patient.has("dhara.D105").details == {"function": render.module_path}

@@ -13,7 +13,6 @@ from django_dhara.database import sql
 from django_dhara.models import BulkChange, Link, Task
 from django_dhara.operate import bulk
 from django_dhara.operate.tasks import change
-from django_dhara.search import parse
 from django_dhara.states import State
 from tests.app.limited import render
 from tests.app.steps import echo
@@ -22,10 +21,10 @@ from tests.support.api import Api, a_secret
 from tests.support.flows import claim, end, states
 from tests.support.rows import ahead
 from tests.support.search import put
+from tests.support.spreads import VERBS, begin, finish, step
 
 pytestmark = pytest.mark.oldest
 HOUR = 3600
-VERBS = pytest.mark.parametrize("verb", ["revive", "run_now"])
 
 
 def many(verb, number, **columns):
@@ -38,20 +37,6 @@ def due_in(ids):
     rows = dict(Task.objects.values_list("id", "run_at"))
     [[now]] = sql.on("default")("SELECT statement_timestamp()", {})
     return [round((rows[id_] - now).total_seconds(), 3) for id_ in ids]
-
-
-def begin(verb, spread, query=""):
-    return bulk.create("default", verb, parse(query), {"spread": spread})
-
-
-def step(started, size=500):
-    return bulk.step("default", started.pk, seconds=0, batch=size)
-
-
-def finish(started, size=500):
-    while not (started := step(started, size)).finished_at:
-        pass
-    return started
 
 
 @VERBS

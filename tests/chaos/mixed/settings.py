@@ -19,6 +19,7 @@ if os.environ["CHAOS_ROLE"].startswith("operator"):  # the system checks of a wo
     ROOT_URLCONF = "django_dhara.api.urls"
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
 TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5, "STRICT_REPLAYS": True}
+TASKS["default"]["OPTIONS"] |= {"REPORT_AFTER_FAILURES": 1}
 if tenancy.HAS_HOOK:
     TASKS["default"]["OPTIONS"] |= {"HOOKS": ["django_dhara.contrib.tenants.Tenant"]}
 tenancy.install()

@@ -7,7 +7,7 @@ import pytest
 from django_dhara import Limit, task
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
-from tests.operate.test_spread import VERBS, begin, finish
+from tests.support.spreads import VERBS, begin, finish
 from tests.support.stepped.world import HOUR, MINUTE, row
 
 
