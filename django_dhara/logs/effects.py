@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from django.db import transaction
+
 current_effects: ContextVar[Effects | None] = ContextVar("dhara_current_effects", default=None)
 
 
@@ -26,7 +28,7 @@ class Effects:
         scopes = ["step", "row"] if self.is_in_step and self.is_in_step() else ["run"]
         add = partial(self._update, self._functions, scopes, function)
         if connection.in_atomic_block:
-            connection.on_commit(add)
+            transaction.on_commit(add, using=connection.alias)
         elif connection.autocommit or connection.connection is None:  # Django does not report a manual commit
             add()
 

@@ -35,7 +35,7 @@ from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
-from django_dhara.flows.explain import describe_progress
+from django_dhara.flows.explain import OldestTask, describe_progress
 from django_dhara.flows.link_tasks import CYCLE
 from django_dhara.flows.wait import Part
 from django_dhara.humanize import format_duration
@@ -280,11 +280,11 @@ class MemoryBackend(QueueBackend):
                 len(upstreams), completed_count, len(dead_functions), min(dead_functions, default="")
             )
         seconds = (entry.run_at - timezone.now()).total_seconds()
-        return (
-            _("due in %(time)s") % {"time": format_duration(seconds)}
-            if seconds > 0
-            else _("waiting for its turn or a free worker")
-        )
+        reasons = [_("due in %(time)s") % {"time": format_duration(seconds)}] * (seconds > 0)
+        if entry.fifo_key and (oldest := self.memory.oldest_by_key()[entry.fifo_key]) is not entry:
+            claim, due_in = oldest.claim, (oldest.run_at - timezone.now()).total_seconds()
+            reasons.append(OldestTask(claim.id, claim.function, claim.queue, claim.attempt - 1, due_in).describe())
+        return ", ".join(reasons) or _("waiting for its turn or a free worker")
 
     def watch(self, task: str, seconds: float) -> _Watch:
         return _Watch(self.memory.find(task))

@@ -203,12 +203,16 @@ class Memory:
 
         release_and_run()  # tasks may have expired
         now = timezone.now()
-        oldest = {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
+        oldest = self.oldest_by_key()
         due_entries = [entry for entry in self._pending_entries(unknown) if entry.run_at <= now]
         ready = [entry for entry in due_entries if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
         # The sort is stable, so ties stay in the order they were enqueued.
         ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
         return mark_running(ready[0], worker) if ready else None
+
+    def oldest_by_key(self) -> dict[str | None, Entry]:
+        """Return the oldest waiting task of each `fifo` key."""
+        return {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         entry = self.find(run.claim.id)

@@ -9,7 +9,6 @@ from asgiref.sync import async_to_sync
 from django.utils import timezone
 
 from django_dhara import Discard, Limit, Unique, batch, chain, enqueue_many, task
-from django_dhara.backend import DharaBackend
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import ArgumentsError, TaskFailed, WaitTimeout
 from django_dhara.signals import task_canceled
@@ -155,10 +154,7 @@ def test_with_fifo_a_scheduled_task_blocks_only_its_own_key():
     run_all()
     assert states(later, behind, other) == ["HELD", "HELD", "COMPLETED"]
     assert later.waits_for()[:6] == "due in"
-    if isinstance(later.task.get_backend(), DharaBackend):
-        assert behind.waits_for().startswith(f"behind the older task {post.module_path} {later.id}, whose attempt 1")
-    else:
-        assert behind.waits_for() == "waiting for its turn or a free worker"
+    assert behind.waits_for().startswith(f"behind the older task {post.module_path} {later.id}, whose attempt 1")
 
 
 @only("Inline")
