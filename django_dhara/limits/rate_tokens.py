@@ -115,9 +115,9 @@ ON CONFLICT (key, backend) DO UPDATE
 SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, excluded.throttled_until),
     kept_until = greatest(known.kept_until, excluded.kept_until)
 """
-#: A *streak* is a series of throttles by one function, without a completed run or a gap of `STREAK_GAP`. Its row has
-#: this key, which no limit has. `backend` also names the function, `counted_at` is the start, and `tokens` counts
-#: the throttles, a long one once for each of its minutes.
+#: A *streak* is a series of throttles by one function, without progress, a completed run or a gap of `STREAK_GAP`. Its
+#: row has this key, which no limit has. `backend` also names the function, `counted_at` is the start, and `tokens`
+#: counts the throttles, a long one once for each of its minutes.
 STREAK_KEY, STREAK_GAP = "\tthrottled", "interval '10 min'"
 
 
@@ -132,7 +132,7 @@ INSERT INTO dhara_limit_key (key, backend, stamp, tokens, counted_at, throttled_
 SELECT '{STREAK_KEY}', %(owner)s, gen_random_uuid(), coalesce(tokens, 0) + greatest(1, %(seconds)s / 60),
        coalesce(counted_at, at), greatest(throttled_until, until), greatest(throttled_until, until) + interval '1 hour'
 FROM statement_timestamp() AS at CROSS JOIN LATERAL (SELECT at + make_interval(secs => %(seconds)s) AS until) AS given
-LEFT JOIN dhara_limit_key AS streak ON (key, backend) = ('{STREAK_KEY}', %(owner)s)
+LEFT JOIN dhara_limit_key AS streak ON (key, backend) = ('{STREAK_KEY}', %(owner)s) AND NOT %(has_progressed)s
     AND throttled_until + {STREAK_GAP} > at AND NOT {has_runs_sql("completed", "streak.counted_at - interval '1 min'")}
 ON CONFLICT (key, backend) DO UPDATE SET tokens = excluded.tokens, counted_at = excluded.counted_at,
     throttled_until = excluded.throttled_until, kept_until = excluded.kept_until
@@ -151,7 +151,8 @@ def _throttle(alias: str, keys: Sequence[str], seconds: float) -> None:
         with _outside_transaction(backend) as execute:
             execute(_THROTTLE, {"key": sorted(keys), "backend": alias, "seconds": seconds})
             if (run := current_run.get()) and run.alias == alias:
-                execute(_EXTEND_STREAK, {"owner": f"{alias}\t{run.claim.function}", "seconds": seconds})
+                owner = f"{alias}\t{run.claim.function}"
+                execute(_EXTEND_STREAK, {"owner": owner, "seconds": seconds, "has_progressed": run.has_progressed})
     elif keep_throttle := getattr(backend, "keep_throttle", None):  # the in-memory backend stores throttles itself
         keep_throttle(keys, seconds)
 

@@ -34,6 +34,8 @@ from django_dhara.telemetry.task_log import Line
 TICK_SECONDS = 0.05
 #: The reasons for which the child must abort a run's database work, and confirm that.
 _CUTOFFS = frozenset({Stop.TIMED_OUT, Stop.INTERRUPTED, Stop.LEASE_LOST})
+#: The number of timed-out runs whose threads can still add a warning.
+MAX_ABANDONED = 100
 
 
 @dataclass(slots=True)
@@ -291,7 +293,7 @@ class _Session:
     def _forget(self, sent: _Sent, outcome: Outcome) -> None:
         del self.sent[sent.run.key]
         if sent.run.abandoned:
-            self._abandoned[sent.run.key] = sent
+            self._abandoned = dict([*self._abandoned.items(), (sent.run.key, sent)][-MAX_ABANDONED:])
         self._end(sent.run, outcome)
         for callback in sent.stack_callbacks:
             callback(stacks.ENDED)

@@ -148,6 +148,8 @@ class Run:
     expects_no_retry: bool = field(default=False, kw_only=True)
     #: True once `context.canceled` or a CancelledError has told the function of a requested cancellation.
     has_seen_cancel: bool = field(default=False, kw_only=True)
+    #: True once the function has stored a step, rows or a new checkpoint.
+    has_progressed: bool = field(default=False, kw_only=True)
     #: True if the function does not exist in this process.
     unknown: bool = False
     #: For a function in a child process: its stack trace, captured shortly before its timeout.
@@ -295,6 +297,7 @@ class Run:
     def store_checkpoint(self, text: str) -> None:
         if self.settled is None:  # a settled task has completed, so no later run needs the checkpoint
             self.reporter.checkpoint(self, text)
+        self.has_progressed |= text != self.claim.checkpoint
         self.claim.checkpoint = text
         self.effects.forget()  # a retry continues from here
 

@@ -48,7 +48,7 @@ class ProblemType:
     level: Level
     page: Page | None
     _: KW_ONLY
-    #: The sections of the overview that it is found in. If one takes too long to read, it neither begins nor ends.
+    #: The sections of the overview that it is found in. While one takes too long to read, it does not end.
     needs: tuple[str, ...]
     describe_end: Callable[[endings.Ended], str]
     #: What to do, unless its sentence says that.

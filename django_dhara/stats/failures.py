@@ -5,7 +5,7 @@ The overview, the doctor and the workers' reports all use these rules.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Literal, NamedTuple
 
@@ -23,8 +23,8 @@ MAX_RUNS = 5000
 FEW_RUNS = 20
 #: Once all its failed tasks have completed, a function has recovered after this many seconds without a failure.
 QUIET_SECONDS = 15
-#: Greylisting does not defer a message for longer than this.
-GREYLISTING = "30 minutes"
+#: Greylisting defers a message with a reply such as 451, and for less than half an hour.
+_MAY_BE_GREYLISTED = "message ~ '45[0-9]' AND ended_at < started_at + interval '30 minutes'"
 #: The maximum number of functions, and of tasks for each of them, in which to look for lasting failures.
 MAX_FUNCTIONS, MAX_TASKS = 1000, 100
 
@@ -40,36 +40,61 @@ class FailedRuns(NamedTuple):
     number: int
     #: The seconds since the last of them.
     age: float
-    #: How many unfinished tasks have asked for a retry since the function last completed a run.
-    stalled: int
+    #: How many unfinished tasks have asked for a retry, and how many of them since the function last completed a run.
+    waiting: int = 0
+    stalled: int = 0
 
+
+#: These errors always ask for a retry. For others, such as Celery's, only the task's last error has a mark.
+_REQUESTS = f"('django_dhara.errors.Retry', '{MAIL_DEFERRED}')"
+#: SQL for the failures of the row `task`, apart from those.
+REAL_FAILURES = f"""task.failures - (SELECT count(*) FROM (
+    SELECT error_class FROM dhara_attempt WHERE task_id = task.id AND ended IN ('FAILED', 'TIMED_OUT')
+    ORDER BY id DESC LIMIT task.failures) AS run WHERE error_class IN {_REQUESTS})"""
+_SINCE = "statement_timestamp() - make_interval(secs => %(seconds)s + 60)"
 
 _FAILED_RUNS = f"""/* dhara:stats_errors */
 WITH success AS MATERIALIZED (
     SELECT function, max(minute) + interval '1 minute' AS at FROM dhara_minute
-    WHERE minute > statement_timestamp() - make_interval(secs => %(seconds)s + 60)
-      AND function = ANY (%(functions)s::text[]) AND completed > 0
-    GROUP BY function
+    WHERE minute > {_SINCE} AND function = ANY (%(functions)s::text[]) AND completed > 0 GROUP BY function
 ),
 run AS (
-    SELECT function, run.error_class, task_id, ended_at,
-           CASE WHEN run.error_class = task.error_class AND right(error_fingerprint, {len(REQUESTED)}) = '{REQUESTED}'
-                THEN 'requested' WHEN finished_at IS NULL THEN 'unfinished'
+    SELECT function, run.error_class, task_id, ended_at, ended_at > coalesce(success.at, '-infinity') AS stalls,
+           CASE WHEN state <> 'DEAD' AND run.error_class IN {_REQUESTS} THEN 'requested'
+                WHEN run.error_class = task.error_class AND error_fingerprint LIKE '%%{REQUESTED}' THEN 'requested'
+                WHEN finished_at IS NULL THEN 'unfinished'
                 WHEN state = 'COMPLETED' THEN 'completed' ELSE 'given up' END AS fate,
-           finished_at IS NULL AND ended_at > coalesce(success.at, '-infinity')
-               AND (run.error_class <> '{MAIL_DEFERRED}' OR ended_at > started_at + interval '{GREYLISTING}') AS stalls
-    FROM (SELECT task_id, error_class, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {MAX_RUNS}) AS run
+           finished_at IS NULL AND NOT (run.error_class = '{MAIL_DEFERRED}' AND {_MAY_BE_GREYLISTED}) AS waits
+    FROM (SELECT task_id, error_class, message, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {MAX_RUNS}) AS run
     CROSS JOIN LATERAL (
         SELECT backend, function, state, error_class, error_fingerprint, started_at, finished_at FROM dhara_task
         WHERE id = run.task_id OFFSET 0) AS task
     LEFT JOIN success USING (function)
-    WHERE ended_at > statement_timestamp() - make_interval(secs => %(seconds)s + 60)
-      AND function = ANY (%(functions)s::text[]) AND (%(backend)s::text IS NULL OR backend = %(backend)s)
+    WHERE ended_at > {_SINCE} AND function = ANY (%(functions)s::text[])
+      AND (%(backend)s::text IS NULL OR backend = %(backend)s)
 )
 SELECT function, error_class, fate, ended_at > statement_timestamp() - interval '6 minutes' AS is_recent, count(*),
        extract(epoch FROM statement_timestamp() - max(ended_at))::float8,
-       count(DISTINCT task_id) FILTER (WHERE stalls AND fate = 'requested')
+       count(DISTINCT task_id) FILTER (WHERE fate = 'requested' AND waits),
+       count(DISTINCT task_id) FILTER (WHERE fate = 'requested' AND waits AND stalls)
 FROM run GROUP BY function, error_class, fate, is_recent
+"""
+#: If other functions have filled the sample, one unfinished or dead task stands for all of a function's failed runs.
+_STAND_INS = f"""/* dhara:stats_error_tasks */
+SELECT function, coalesce(task.error_class, ''), coalesce(fate, 'requested'), true, 1, 0 FROM (
+    SELECT DISTINCT backend, function FROM dhara_minute
+    WHERE minute > {_SINCE} AND function = ANY (%(functions)s::text[])
+      AND (%(backend)s::text IS NULL OR backend = %(backend)s)) AS own
+LEFT JOIN LATERAL (
+    (SELECT error_class, 'unfinished' AS fate FROM dhara_task
+     WHERE {HAS_FAILED} AND (backend, function) = (own.backend, own.function) AND error_class NOT IN {_REQUESTS}
+     ORDER BY backend, function, failures LIMIT 1)
+    UNION ALL
+    SELECT error_class, 'given up' FROM dhara_task
+    WHERE state = 'DEAD' AND (backend, function) = (own.backend, own.function) AND finished_at > {_SINCE}
+    LIMIT 1) AS task ON true
+WHERE (SELECT ended_at FROM dhara_attempt ORDER BY id DESC OFFSET {MAX_RUNS} LIMIT 1) > {_SINCE}
+  AND {sql.has_index("dhara_task_failed")}
 """
 
 
@@ -77,20 +102,23 @@ def read_failed_runs(
     execute: Execute, backend: str | None, functions: Collection[str], seconds: float
 ) -> dict[str, list[FailedRuns]]:
     """Return a sample of these functions' failed runs. Like the statistics, it includes the whole first minute."""
-    parameters = {"backend": backend, "functions": array(list(functions)), "seconds": float(seconds)}
-    runs = defaultdict(list)
-    for function, *group in execute(_FAILED_RUNS, parameters) if functions else ():
-        runs[function].append(FailedRuns(*group))
-    return dict(runs)
+    runs: dict[str, list[FailedRuns]] = {}
+    for statement in _FAILED_RUNS, _STAND_INS:
+        if missing := [function for function in functions if function not in runs]:
+            parameters = {"backend": backend, "functions": array(missing), "seconds": float(seconds)}
+            for function, *group in execute(statement, parameters):
+                runs.setdefault(function, []).append(FailedRuns(*group))
+    return runs
 
 
-def select_counted(sample: Sequence[FailedRuns]) -> list[FailedRuns]:
-    """Leave out the runs that are no sign of a problem.
+def count_failed(tally: Tally, sample: Sequence[FailedRuns]) -> int:
+    """Return how many of the failed runs of a period count, going by a sample of them. Without one, all of them do."""
+    return round(tally.failed * _total(_select_counted(tally, sample)) / _total(sample)) if sample else tally.failed
 
-    Retries that a function has asked for count only in an outage, when it completes nothing.
-    """
-    is_outage = sum(each.stalled for each in sample if each.is_recent) >= FAILED_RUNS
-    is_outage |= sum(each.stalled for each in sample if not each.is_recent) >= FAILED_RUNS
+
+def _select_counted(tally: Tally, sample: Sequence[FailedRuns]) -> list[FailedRuns]:
+    """Leave out the runs that are no sign of a problem."""
+    is_outage = any(_is_outage(tally, [each for each in sample if each.is_recent is age]) for age in (True, False))
     counted = [each for each in sample if is_outage or each.fate != "requested"]
     has_recovered = all(each.fate == "completed" and each.age >= QUIET_SECONDS for each in counted)
     if has_recovered or _total(counted) < FEW_RUNS:
@@ -98,19 +126,20 @@ def select_counted(sample: Sequence[FailedRuns]) -> list[FailedRuns]:
     return counted
 
 
-def count_failed(tally: Tally, sample: Sequence[FailedRuns]) -> int:
-    """Return how many of the failed runs of a period count, going by a sample of them. Without one, all of them do."""
-    return round(tally.failed * _total(select_counted(sample)) / _total(sample)) if sample else tally.failed
+def _is_outage(tally: Tally, runs: Sequence[FailedRuns]) -> bool:
+    """Return whether so many tasks ask for retries that the function completes few runs, or none."""
+    waiting, stalled = sum(each.waiting for each in runs), sum(each.stalled for each in runs)
+    return stalled >= FAILED_RUNS or waiting >= max(FAILED_RUNS, tally.completed)
 
 
 def _total(runs: Iterable[FailedRuns]) -> int:
     return sum(each.number for each in runs)
 
 
-def main_errors(sample: Sequence[FailedRuns]) -> list[str]:
+def main_errors(tally: Tally, sample: Sequence[FailedRuns]) -> list[str]:
     """Return the most frequent error class, and any others that keep tasks from completing. The commonest is first."""
     runs, uncured = Counter[str](), Counter[str]()
-    for each in select_counted(sample) or sample:
+    for each in _select_counted(tally, sample) or sample:
         runs[each.error_class] += each.number
         uncured[each.error_class] += each.number * (each.fate != "completed")
     ranked = sorted(runs, key=lambda name: (-uncured[name], -runs[name], name))
@@ -156,10 +185,14 @@ SELECT function, coalesce(error_class, ''), count(*), min(failures), bool_or(is_
 FROM (SELECT * FROM failed WHERE {sql.has_index("dhara_task_failed")} LIMIT {MAX_FUNCTIONS}) AS failed
 CROSS JOIN LATERAL (
     SELECT *, count(*) OVER () = {MAX_TASKS} AS is_capped FROM (
-        SELECT id, error_class, failures, snoozed, lease - (state = 'RUNNING')::int AS last_run FROM dhara_task
-        WHERE {HAS_FAILED} AND (backend, function) = (failed.backend, failed.function) AND failures >= %(failures)s
-        ORDER BY backend, function, failures LIMIT {MAX_TASKS}) AS few) AS task
-WHERE snoozed = 0 OR (SELECT lease FROM dhara_attempt WHERE task_id = task.id ORDER BY id DESC LIMIT 1) >= last_run
+        SELECT error_class, failures FROM (
+            SELECT id, error_class, failures, snoozed, lease - (state = 'RUNNING')::int AS last_run FROM dhara_task
+            WHERE {HAS_FAILED} AND (backend, function) = (failed.backend, failed.function) AND failures >= %(failures)s
+            ORDER BY backend, function, failures LIMIT {10 * MAX_TASKS}) AS task
+        WHERE coalesce(error_class NOT IN {_REQUESTS}, true) AND {REAL_FAILURES} >= %(failures)s
+          AND (snoozed = 0 OR (SELECT lease FROM dhara_attempt WHERE task_id = task.id ORDER BY id DESC LIMIT 1)
+                              >= last_run)
+        LIMIT {MAX_TASKS}) AS few) AS task
 GROUP BY function, error_class ORDER BY function, count(*) DESC, error_class
 """
 

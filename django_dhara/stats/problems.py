@@ -250,7 +250,7 @@ def _judge_failures(
     failed = count(*recent)
     has_recovered = level == "notice" or failed < FAILED_SHARE * max(failed + recent[1].completed, 1)
     lasting = [each.error_class for each in facts.lasting or () if each.function == function]
-    errors = [*dict.fromkeys(failures.main_errors(sample(range_)) + lasting)]
+    errors = [*dict.fromkeys(failures.main_errors(tally, sample(range_)) + lasting)]
     return Failure(function, tally, range_, level, recent[1], has_recovered, errors)
 
 
@@ -273,6 +273,11 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
                 "%(function)s failed in %(failed)s of %(runs)s runs (%(share)s) in %(range)s. "
                 "Failed runs in the last 5 minutes: %(recent_failures)s."
             )
+            if failure.level == "notice":
+                message = _(
+                    "%(function)s failed in %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
+                    "but most of those tasks have recovered or have asked for a retry."
+                )
             yield _failure_item(failure, message, failure.level if _is_serious(failure) else "notice")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from django_dhara.database.sql import Execute
 from django_dhara.stats.record import COUNTED, merge_histograms_sql, upsert_assignments
+from django_dhara.stats.throttled import END_STREAKS
 
 #: How long one-minute, 15-minute and two-hour rows are kept. Charts use one-minute rows for up to an hour and 15-minute
 #: rows for up to a day, so the rows are kept a little longer than that.
@@ -96,5 +97,6 @@ SELECT count(*) FROM gone
 def roll_up(execute: Execute) -> int:
     """Run one batch of each rollup statement, and return the largest number of rows that any statement deleted."""
     limit = {"limit": BATCH}
+    execute(END_STREAKS, {})
     execute(_MERGE_HISTOGRAMS, {"limit": 5 * BATCH})
     return max(int(execute(statement, limit)[0][0]) for statement in (_MINUTES, _QUARTERS, _PRUNE))

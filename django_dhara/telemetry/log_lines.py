@@ -196,7 +196,7 @@ TASK_FAILING = _task_event(
     "task.failing",
     ERROR,
     "%(function)s keeps failing with %(error_class)s: %(error_message)s. Task %(task_id)s failed on attempt "
-    "%(attempt)d, and will run again in %(delay).1f s. This error is reported once an hour",
+    "%(attempt)d, and will run again in %(delay).1f s",
     *_RUN,
     *_ERROR,
 )

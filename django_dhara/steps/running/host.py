@@ -37,6 +37,7 @@ class StepHost(WarnedRun, Protocol):
     """The run in which steps take place. `Run` in `run/state.py` implements it."""
 
     effects: Effects
+    has_progressed: bool
 
     def step_settings(self) -> StepSettings: ...
 

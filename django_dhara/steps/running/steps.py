@@ -513,6 +513,7 @@ class Steps:
         """Note that a step has been committed. Since the task has made progress, its earlier failures are forgiven."""
         self.size, self._records[record.kind, record.name] = self._size_with(record), record
         self._has_progressed, self.unstored, claim = True, None, self.run.claim
+        self.run.has_progressed |= record.kind in (StepKind.STEP, StepKind.EACH)
         self.run.effects.forget(*(["step"] if has_failed_row else ["step", "row"]))
         is_counted = claim.failures or claim.lost or claim.interrupted
         if is_counted and self._may_repeat and not self.failures.has_promised_end and self.store.reset_budgets():

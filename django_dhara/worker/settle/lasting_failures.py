@@ -27,7 +27,7 @@ MIN_GAP_SECONDS, MAX_GAP_SECONDS = 60.0, 3600.0
 #: How long a worker ignores an error after it has been reported, by any worker.
 IGNORE_SECONDS = 600.0
 
-_FAILURES = "/* dhara:failures */ SELECT failures FROM dhara_task WHERE id = %(id)s"
+_FAILURES = f"/* dhara:failures */ SELECT {failures.REAL_FAILURES} FROM dhara_task AS task WHERE id = %(id)s"
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class LastingFailures:
                 self._run_on_signal_thread(candidate.report.clear_locals)
 
     def _has_failed_often(self, execute: Execute, run: Run) -> bool:
-        """Read the count, because a durable task resets it when it makes progress."""
+        """The claim's count includes deliberate retries, and a durable task may have reset it since."""
         return any(count >= self._threshold for (count,) in execute(_FAILURES, {"id": run.claim.id}))
 
     def _report_failing_functions(self, execute: Execute) -> None:

@@ -5,24 +5,39 @@ import logging
 import random
 import weakref
 from collections import Counter
+from functools import partial
+from uuid import uuid4
 
 import pytest
 
 from django_dhara import Retry, Snooze, signals, stats, task
 from django_dhara.contrib.celery import shared_task
 from django_dhara.mail.delivery import MessageDeferred
-from django_dhara.models import Task
+from django_dhara.models import Attempt, Task
 from django_dhara.retry import exponential
+from django_dhara.stats import failures
 from tests.support.sentry import listening
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World, by_hand, row
 
-ERRORS = {"": None, "name": NameError, "key": KeyError, "retry": Retry, "mail": MessageDeferred}
+
+class Later(Retry):
+    pass
+
+
+ERRORS = {
+    "name": NameError,
+    "key": KeyError,
+    "retry": Retry,
+    "later": Later,
+    "mail": partial(MessageDeferred, "ada@example.com: 451 greylisted"),
+    "no mail": partial(MessageDeferred, "AnymailAPIError: 503"),
+}
 
 
 @task(takes_context=True)
 def work(context, error="", times=1000):
     if error and context.failures < times:
-        raise ERRORS[error]
+        raise ERRORS[error]()  # noqa: RSE102 - some of them are not classes
 
 
 @task(backoff=HOUR)
@@ -186,6 +201,8 @@ def celery_work():
 
 DELIBERATE = {
     "Retry": lambda: work.enqueue("retry"),
+    "a subclass of Retry": lambda: work.enqueue("later"),
+    "unavailable mail provider": lambda: work.enqueue("no mail"),
     "deferred mail": lambda: work.enqueue("mail"),
     "Celery": celery_work.delay,
 }
@@ -200,13 +217,55 @@ def test_deliberate_retries_are_not_reported(world, reports, events, kind):
     assert (reports(), events, problems()) == ([], [], [])
 
 
-@pytest.mark.parametrize("kind", ["Retry", "Celery"])
+@pytest.mark.parametrize("kind", ["Retry", "Celery", "unavailable mail provider"])
 def test_deliberate_retries_do_not_hide_an_outage_from_the_overview(world, reports, kind):
     for _ in range(5):
         DELIBERATE[kind]()
     world.start()
     world.run(15, step=1)
     assert ([(item.kind, item.level) for item in problems()], reports()) == ([("failing", "harm")], [])
+
+
+@pytest.mark.thorough
+def test_an_occasional_success_does_not_hide_that_outage(world):
+    world.start()
+    for _ in range(4):
+        work.enqueue(), work.using(max_attempts=100).enqueue("retry"), work.using(max_attempts=100).enqueue("retry")
+        world.run(30, step=5)
+    assert [(item.kind, item.level) for item in problems()] == [("failing", "harm")]
+
+
+@pytest.mark.parametrize("request_", ["retry", "mail"])
+def test_one_error_after_many_deliberate_retries_is_not_reported(world, reports, request_):
+    world.configure(BACKOFF_CAP_SECONDS=1)
+    by_hand.enqueue()
+    world.start()
+    for count, error in enumerate([request_] * 6 + ["key"], start=1):
+        world.runs[-1].fail(ERRORS[error]())
+        world.run_until(lambda count=count: len(world.runs) > count)
+    world.run(15, step=5)
+    assert (reports(), problems()) == ([], [])
+
+
+def test_deliberate_retries_on_a_worker_of_the_previous_release_are_no_problem(world):
+    work.enqueue("mail")
+    world.start()
+    world.run(40, step=1)
+    assert Task.objects.filter(failures__gte=5).update(error_fingerprint="without the mark") == 1
+    assert problems() == []
+
+
+def test_a_flood_of_failures_does_not_change_the_verdict_on_other_functions(world):
+    work.enqueue("mail")
+    for _ in range(5):
+        patient.enqueue()
+    world.start()
+    world.run(40, step=1)
+    flood = {"task_id": uuid4(), "worker_id": uuid4(), "lease": 1, "number": 1, "started_at": world.time}
+    Attempt.objects.bulk_create(Attempt(**flood) for _ in range(failures.MAX_RUNS))
+    assert [(item.function, item.error_classes) for item in problems()] == [
+        (patient.module_path, ("builtins.NameError",))
+    ]
 
 
 @pytest.mark.thorough

@@ -4,6 +4,7 @@ import pytest
 
 from django_dhara import Limit, Rate, Snooze, cancel, limits, pause, signals, stats, task
 from django_dhara.humanize import strip_isolates
+from django_dhara.models import Minute
 from tests.support.stepped.world import HOUR, MINUTE
 
 CRM = Rate(9, seconds=1, per="tenant", name="throttled-crm")
@@ -181,3 +182,30 @@ def test_one_long_throttle_is_a_warning_and_nobody_is_told_to_raise_the_limit(wo
         world.run(seconds, step=seconds / 10)
         items = stats.overview("default", None, stats.RANGES["1h"]).attention
         assert [(item.kind, item.level) for item in items] == [("throttled", "warning")]
+
+
+@task(takes_context=True, limits=CRM)
+def import_pages(context, way, tenant="acme"):
+    if way == "step":
+        for page in range(context.lease):
+            context.step(f"page {page}", int)
+    else:
+        context.save_checkpoint(context.lease if way == "checkpoint" else 1)
+    context.throttle(30)
+    raise Snooze(0)
+
+
+@pytest.mark.parametrize("way", ["step", "checkpoint", "the same checkpoint"])
+def test_a_function_that_makes_progress_between_its_throttles_is_no_problem(world, way):
+    import_pages.enqueue(way)
+    world.start()
+    assert run(world, 5) == ({"import_pages"} if way == "the same checkpoint" else set())
+
+
+def test_a_completed_run_is_not_forgotten_when_its_statistics_are_merged(world):
+    REFUSED["acme"] = "86400"
+    push.enqueue()
+    world.start()
+    assert not run(world, 3, lambda: push.enqueue("initech"))
+    world.run_until(lambda: not Minute.objects.filter(completed__gt=0).exists(), within=20 * HOUR, step=30 * MINUTE)
+    assert not reported()
