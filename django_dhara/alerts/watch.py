@@ -57,7 +57,7 @@ def check(database: str) -> None:
     if overview.slow:
         log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts=", ".join(overview.slow))
     tracker = Tracker(state, turn, after=settings.alert_after_seconds, clear=settings.alert_clear_seconds)
-    problems = {each.key: each for each in _find_problems(database, overview, turn)}
+    problems = {each.key: each for each in _find_problems(database, overview, turn, tracker.announced)}
     problems |= {each.key: each for each in _review_failures(database, overview, problems, tracker.announced)}
     problems |= {each.key: each for each in _review_schedules(database, problems, tracker.announced)}
     levels = LEVELS[: LEVELS.index(settings.alert_level) + 1]
@@ -148,11 +148,17 @@ def _may_last(overview: stats.Overview, problems: dict[str, Incident], incident:
     )
 
 
-def _find_problems(database: str, overview: stats.Overview, now: datetime) -> Iterator[Incident]:
+def _find_problems(
+    database: str, overview: stats.Overview, now: datetime, announced: list[Incident]
+) -> Iterator[Incident]:
+    known_keys = {each.key for each in announced}
     for item in find_each_problem(overview.facts) if overview.facts else ():
-        key = [TYPES[item.kind].continues or item.kind, item.backend, item.queue, item.function, item.subject]
+        kind = TYPES[item.kind].continues or item.kind
+        key = json.dumps([kind, item.backend, item.queue, item.function, item.subject])
+        if item.is_consequence and key not in known_keys:
+            continue
         yield Incident(
-            key=json.dumps(key),
+            key=key,
             kind=item.kind,
             level=_LEVELS[item.level],
             sentence=item.sentence,

@@ -16,6 +16,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from functools import partial
 from subprocess import CalledProcessError
 from time import sleep
@@ -95,6 +96,8 @@ Ended = TypeVar("Ended")
 #: If a task's function does not exist in this process, the task is delayed by this many seconds. A worker with newer
 #: code may have the function.
 UNKNOWN_DELAY_SECONDS = 15.0
+#: Such a task gets a warning once it has been returned this often, and is this old.
+STRANDED_RETURNS, STRANDED_SECONDS = 10, 600.0
 
 #: The return codes of a program that a stop signal has ended, as Python and as a shell report them.
 _STOP_CODES = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
@@ -127,8 +130,21 @@ def find(run: Run) -> Outcome | None:
         run.task = registry.resolve(run.claim.function)
     except UnknownFunction as error:
         run.unknown, run.exception = True, error
+        _warn_if_stranded(run)
         return HandedBack(UNKNOWN_DELAY_SECONDS)
     return None
+
+
+def _warn_if_stranded(run: Run) -> None:
+    """During a deploy, a worker that has the function gets the task long before this."""
+    claim = run.claim
+    returns = claim.lease - claim.failures - claim.lost - claim.interrupted - claim.snoozed
+    is_foreign = any(fnmatchcase(claim.function, pattern) for pattern in run.options.unchecked_functions)
+    if returns >= STRANDED_RETURNS and run.age >= STRANDED_SECONDS and not is_foreign:
+        remedy = "Deploy it, add its old path to @task(aliases=[...]), or cancel the task."
+        warn(
+            WarningKind.FUNCTION_UNKNOWN, f"Workers keep returning this task, as they lack its function. {remedy}", run
+        )
 
 
 def decode(run: Run) -> Outcome | None:

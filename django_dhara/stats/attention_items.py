@@ -33,3 +33,5 @@ class AttentionItem:
     subject: str = ""
     #: The paths of the error classes behind a failing function, the commonest first.
     error_classes: tuple[str, ...] = ()
+    #: True if it results from another critical problem, so that it needs no alert of its own.
+    is_consequence: bool = False

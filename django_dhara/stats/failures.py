@@ -23,8 +23,9 @@ MAX_RUNS = 5000
 FEW_RUNS = 20
 #: Once all its failed tasks have completed, a function has recovered after this many seconds without a failure.
 QUIET_SECONDS = 15
-#: Greylisting defers a message with a reply such as 451, and for less than half an hour.
-_MAY_BE_GREYLISTED = "message ~ '45[0-9]' AND ended_at < started_at + interval '30 minutes'"
+#: SQL for a run that may only be polling, or whose mail may be greylisted. That counts only after half an hour.
+_MAY_BE_NORMAL = f"""ended_at < started_at + interval '30 minutes'
+    AND (run.error_class LIKE '%%.Retry' OR (run.error_class = '{MAIL_DEFERRED}' AND message ~ '45[0-9]'))"""
 #: The maximum number of functions, and of tasks for each of them, in which to look for lasting failures.
 MAX_FUNCTIONS, MAX_TASKS = 1000, 100
 
@@ -64,7 +65,7 @@ run AS (
                 WHEN run.error_class = task.error_class AND error_fingerprint LIKE '%%{REQUESTED}' THEN 'requested'
                 WHEN finished_at IS NULL THEN 'unfinished'
                 WHEN state = 'COMPLETED' THEN 'completed' ELSE 'given up' END AS fate,
-           finished_at IS NULL AND NOT (run.error_class = '{MAIL_DEFERRED}' AND {_MAY_BE_GREYLISTED}) AS waits
+           finished_at IS NULL AND NOT ({_MAY_BE_NORMAL}) AS waits
     FROM (SELECT task_id, error_class, message, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {MAX_RUNS}) AS run
     CROSS JOIN LATERAL (
         SELECT backend, function, state, error_class, error_fingerprint, started_at, finished_at FROM dhara_task
@@ -195,6 +196,18 @@ CROSS JOIN LATERAL (
         LIMIT {MAX_TASKS}) AS few) AS task
 GROUP BY function, error_class ORDER BY function, count(*) DESC, error_class
 """
+
+
+_FAILING_FOR = f"""/* dhara:failing_for */
+SELECT extract(epoch FROM statement_timestamp() - started_at)::float8 FROM dhara_task
+WHERE {HAS_FAILED} AND backend = %(backend)s AND function = %(function)s AND {sql.has_index("dhara_task_failed")}
+ORDER BY backend DESC, function DESC, failures DESC LIMIT 1
+"""
+
+
+def read_failing_seconds(execute: Execute, backend: str, function: str) -> float | None:
+    """Return how long ago the function's unfinished task with the most failures first ran, if there is one."""
+    return next((seconds for (seconds,) in execute(_FAILING_FOR, {"backend": backend, "function": function})), None)
 
 
 def read_lasting_failures(execute: Execute, backend: str, failures: int) -> list[LastingFailures]:

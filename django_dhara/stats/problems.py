@@ -30,7 +30,7 @@ from django_dhara.stats.current import (
     WorkerInfo,
     count_not_due,
 )
-from django_dhara.stats.rules import FAILED_SHARE, failure_level, queue_problem
+from django_dhara.stats.rules import BROKEN_SHARE, FAILED_SHARE, failure_level, queue_problem
 from django_dhara.stats.warned import WarnedTasks
 from django_dhara.telemetry.task_warnings import describe_kind
 
@@ -177,8 +177,20 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "span": format_duration(wait_seconds),
             "trend": _describe_trend(queue.queue, facts, wait_seconds),
         }
-        return catalog.BEHIND.item(message, queue.ready_since, **fields)
+        return _with_cause(catalog.BEHIND.item(message, queue.ready_since, **fields), facts)
     return None
+
+
+def _with_cause(behind: AttentionItem, facts: Facts) -> AttentionItem:
+    """More workers would not help a queue whose runs mostly fail."""
+    pairs = facts.lately.pairs.items() if facts.lately else ()
+    tallies = {function: tally for (queue, function), tally in pairs if queue == behind.queue}
+    broken = {each.function for each in find_failures(facts) if each.level == "harm" and not each.has_recovered}
+    names = sorted(broken & tallies.keys())
+    if sum(tallies[name].failed for name in names) <= BROKEN_SHARE * sum(each.runs for each in tallies.values()):
+        return behind
+    addition = _("Most of its runs are failures of %s.") % _join_names([*map(isolate_name, names)])
+    return replace(behind, sentence=f"{behind.sentence} {addition}", is_consequence=True)
 
 
 def _describe_trend(queue: str, facts: Facts, wait_seconds: float) -> str:

@@ -14,6 +14,7 @@ traceback.
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from typing import Any
 
@@ -21,7 +22,7 @@ from django.conf import settings
 from django.dispatch import Signal, receiver
 
 from django_dhara import signals
-from django_dhara.states import EXPIRED
+from django_dhara.states import EXPIRED, Error
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, LogThrottle
 from django_dhara.telemetry.optimizations import is_usable
@@ -30,8 +31,8 @@ from django_dhara.telemetry.optimizations import is_usable
 SAME_FAILURE_SECONDS = 60.0
 _failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 _dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
-#: The functions and fingerprints of the errors whose traceback has been logged because DEBUG is on.
-_shown_errors: set[tuple[str, str]] = set()
+#: The keys of the errors whose traceback has been logged because DEBUG is on.
+_shown_errors: set[str] = set()
 
 
 @receiver(signals.attempt_failed)
@@ -43,7 +44,7 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
     if suppressed_count:
         _log_repeated(function, error.class_path, error.fingerprint, suppressed_count)
     then = "it will not run again" if delay is None else f"it will run again in {delay:.1f} s"
-    shows_traceback = settings.DEBUG and delay is not None and _is_new_error(function, error.fingerprint)
+    shows_traceback = settings.DEBUG and delay is not None and _is_new_error(error_key(function, error))
     fields = _failure_fields(task_result, error, delay)
     log_lines.RUN_FAILED.log(**fields, then=then, exc_info=sys.exception() if shows_traceback else None)
 
@@ -66,9 +67,16 @@ def _failure_fields(task_result: Any, error: Any, delay: float | None) -> dict[s
     }
 
 
-def _is_new_error(function: str, fingerprint: str) -> bool:
-    is_new = (function, fingerprint) not in _shown_errors
-    _shown_errors.add((function, fingerprint))
+def error_key(function: str, error: Error) -> str:
+    """Identify an error for reporting. Unlike its fingerprint, this tells two lines of the task's function apart."""
+    lines = re.findall(rf"line (\d+), in {re.escape(function.rpartition('.')[2])}$", error.traceback, re.MULTILINE)
+    is_timeout = error.class_path in ("django_dhara.errors.TaskTimeout", "django_dhara.errors.SoftTimeout")
+    return f"{function} {error.fingerprint} {lines[-1] if lines and not is_timeout else ''}"
+
+
+def _is_new_error(key: str) -> bool:
+    is_new = key not in _shown_errors
+    _shown_errors.add(key)
     return is_new
 
 

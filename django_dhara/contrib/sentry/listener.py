@@ -99,6 +99,7 @@ def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
 
 def report_failing(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a lasting failure to Sentry. This is a receiver for `task_failing`."""
+    sentry_sdk.flush(timeout=2)  # the client drops events while its queue is full, and this one is not repeated soon
     # Sentry drops an exception that it has got before, as it has from `report_failed`.
     _send_event(task_result, "error", with_exception=not project.read_with_fallbacks().sentry_attempts)
 

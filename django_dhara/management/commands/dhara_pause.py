@@ -79,7 +79,7 @@ class Command(flags.Command):
         `given` holds the command's options. `dhara_resume` overrides this method to resume instead.
         """
         if overrides.pause(subject, given["reason"], given["until"]):
-            return "is paused. To undo this, run `manage.py dhara_resume`."
+            return "is paused. To undo this, run `manage.py dhara_resume` with the same names."
         return "is already paused. Its reason and end time were updated."
 
     def _change_subject(self, name: str, subject: Subject, options: dict[str, Any]) -> None:

@@ -18,14 +18,14 @@ from django_dhara.run.state import Run
 from django_dhara.states import QUEUED, Failed, Outcome, State, TimedOut
 from django_dhara.stats import Recorder, failures
 from django_dhara.stats.rules import FAILED_RUNS
+from django_dhara.telemetry.log_receivers import error_key
 
-#: How often the failures are checked, and for how long each of them is.
-CHECK_SECONDS, KEEP_SECONDS = 10.0, 25.0
-#: An error that lasts is reported again after an hour. A worker that has started since the last report may have new
-#: code, so it waits for only a minute.
-MIN_GAP_SECONDS, MAX_GAP_SECONDS = 60.0, 3600.0
-#: How long a worker ignores an error after it has been reported, by any worker.
-IGNORE_SECONDS = 600.0
+#: How often the failures are checked, and for how long each of them is. A function's first failures get one such
+#: interval to be cured by their retries.
+CHECK_SECONDS, KEEP_SECONDS = 5.0, 25.0
+#: An error that lasts is reported again after `MAX_GAP_SECONDS`. It waits only `MIN_GAP_SECONDS` if it has returned
+#: after a recovery, or on a worker that has started since the last report and so may have new code.
+MIN_GAP_SECONDS, MAX_GAP_SECONDS = 300.0, 3600.0
 
 _FAILURES = f"/* dhara:failures */ SELECT {failures.REAL_FAILURES} FROM dhara_task AS task WHERE id = %(id)s"
 
@@ -36,10 +36,13 @@ class _Candidate:
 
     report: FailureReport
     at: float
-    #: The number of such failures on this worker.
+    #: The time of the first such failure on this worker, and their number.
+    first_at: float
     count: int
-    #: Whether it is checked at once. Until then, its exception keeps the function's local variables.
-    is_urgent: bool
+    #: Whether its task may have failed often enough for a report.
+    has_many_failures: bool
+    #: Whether its exception still has the function's local variables, because a report is likely.
+    has_locals: bool
 
 
 class LastingFailures:
@@ -65,42 +68,49 @@ class LastingFailures:
         release: list[Call] = [raised.forget] if raised else []
         if not (self._threshold and state in QUEUED and isinstance(outcome, Failed | TimedOut)):
             return release
-        key, now = f"{run.alias} {run.claim.function} {outcome.error.fingerprint}", monotonic()
-        earlier = self._candidates.get(key)
-        if outcome.is_requested or now < self._ignored_until.get(key, 0.0) or (earlier and earlier.is_urgent):
+        key, now = f"{run.alias} {error_key(run.claim.function, outcome.error)}", monotonic()
+        earlier, has_many = self._candidates.get(key), run.claim.failures + 1 >= self._threshold
+        is_outranked = earlier and (earlier.has_many_failures or (earlier.has_locals and not has_many))
+        if outcome.is_requested or now < self._ignored_until.get(key, 0.0) or is_outranked:
             return release
-        count = earlier.count + 1 if earlier else 1
-        is_urgent = count == FAILED_RUNS or run.claim.failures + 1 >= self._threshold
-        self._candidates[key] = _Candidate(FailureReport(run, outcome, state, raised), now, count, is_urgent)
-        self.due_at = min(self.due_at, now if is_urgent else now + CHECK_SECONDS)
-        return ([] if is_urgent else release) + ([earlier.report.forget] if earlier else [])
+        first_at, count = (earlier.first_at, earlier.count + 1) if earlier else (now, 1)
+        report, has_locals = FailureReport(run, outcome, state, raised), has_many or count == FAILED_RUNS
+        self._candidates[key] = _Candidate(report, now, first_at, count, has_many, has_locals)
+        self.due_at = min(self.due_at, now if has_many else now + CHECK_SECONDS)
+        return ([] if has_locals else release) + ([earlier.report.forget] if earlier else [])
 
     def check_if_due(self, execute: Execute) -> None:
         if monotonic() >= self.due_at:
-            self.check(execute)
+            self.check(execute, min_age=CHECK_SECONDS)
 
-    def check(self, execute: Execute) -> None:
-        """Report the errors that have turned out to last."""
+    def check(self, execute: Execute, min_age: float = 0.0) -> None:
+        """Report the errors that have turned out to last. For `min_age` seconds, only a task's own failures count."""
         now = monotonic()
         self.due_at = now + CHECK_SECONDS if self._candidates else inf
         self._ignored_until = {key: until for key, until in self._ignored_until.items() if until > now}
         for key, candidate in list(self._candidates.items()):
-            if candidate.is_urgent and self._has_failed_often(execute, candidate.report.run):
+            if candidate.has_many_failures and self._has_failed_often(execute, candidate.report.run):
                 self._report(execute, key)
-        self._report_failing_functions(execute)
-        for key, candidate in list(self._candidates.items()):
-            if now > candidate.at + KEEP_SECONDS:
-                self._run_on_signal_thread(self._candidates.pop(key).report.forget)
-            elif candidate.is_urgent:
-                candidate.is_urgent = False
-                self._run_on_signal_thread(candidate.report.clear_locals)
+            candidate.has_many_failures = False
+        keys = [key for key, candidate in self._candidates.items() if candidate.first_at + min_age <= now]
+        self._report_failing_functions(execute, keys)
+        for key in self._candidates.keys() & keys:
+            self._release(key, now)
+
+    def _release(self, key: str, now: float) -> None:
+        candidate = self._candidates[key]
+        if now > candidate.at + KEEP_SECONDS:
+            self._run_on_signal_thread(self._candidates.pop(key).report.forget)
+        elif candidate.has_locals:
+            candidate.has_locals = False
+            self._run_on_signal_thread(candidate.report.clear_locals)
 
     def _has_failed_often(self, execute: Execute, run: Run) -> bool:
         """The claim's count includes deliberate retries, and a durable task may have reset it since."""
         return any(count >= self._threshold for (count,) in execute(_FAILURES, {"id": run.claim.id}))
 
-    def _report_failing_functions(self, execute: Execute) -> None:
-        if not (reports := {key: candidate.report for key, candidate in self._candidates.items()}):
+    def _report_failing_functions(self, execute: Execute, keys: list[str]) -> None:
+        if not (reports := {key: self._candidates[key].report for key in keys}):
             return
         self._recorder.flush(execute)
         runs = [report.run for report in reports.values()]
@@ -112,7 +122,9 @@ class LastingFailures:
                 self._report(execute, key)
 
     def _report(self, execute: Execute, key: str) -> None:
-        now = monotonic()
-        has_turn = turns.take_turn(execute, key, min(max(now - self._started_at, MIN_GAP_SECONDS), MAX_GAP_SECONDS))
-        report, self._ignored_until[key] = self._candidates.pop(key).report, now + IGNORE_SECONDS
+        now, run = monotonic(), self._candidates[key].report.run
+        failing_for = failures.read_failing_seconds(execute, run.alias, run.claim.function)
+        gap = min(now - self._started_at, inf if failing_for is None else failing_for, MAX_GAP_SECONDS)
+        has_turn = turns.take_turn(execute, key, max(gap, MIN_GAP_SECONDS))
+        report, self._ignored_until[key] = self._candidates.pop(key).report, now + MIN_GAP_SECONDS
         self._run_on_signal_thread(*([report.send] if has_turn else []), report.forget)

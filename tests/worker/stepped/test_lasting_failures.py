@@ -106,6 +106,7 @@ def test_a_failing_function_is_reported_before_any_task_has_failed_twice(world, 
     for _ in range(200):
         patient.enqueue()
     world.start()
+    world.run(5)
     assert [record.dhara_attempt for record in reports()] == [1]
     assert len(events) == 1
 
@@ -139,6 +140,70 @@ def test_each_error_has_its_own_report(world, reports):
     world.start()
     world.run(30, step=0.5)
     assert sorted(record.exc_info[0].__name__ for record in reports()) == ["KeyError", "NameError"]
+
+
+@task
+def two_bugs(is_first):
+    if is_first:
+        raise KeyError("customer")
+    raise KeyError("amount")
+
+
+def test_two_lines_of_one_function_are_two_errors(world, reports):
+    two_bugs.enqueue(True), two_bugs.enqueue(False), two_bugs.enqueue(False)
+    world.start()
+    world.run(30, step=0.5)
+    assert sorted(record.exc_info[1].args[0] for record in reports()) == ["amount", "customer"]
+
+
+def test_a_relapse_is_reported_again(world, reports):
+    world.start()
+    for count in 1, 2:
+        recovering = work.enqueue("name", times=5)
+        world.run(20, step=0.5)
+        world.run(6 * MINUTE, step=MINUTE)
+        assert (row(recovering).state, len(reports())) == ("COMPLETED", count)
+
+
+def test_a_batch_whose_failures_are_cured_at_once_is_not_reported(world, reports):
+    for number in range(60):
+        work.enqueue("name" * (number < 10), times=1)
+    world.start()
+    world.run(30, step=0.5)
+    assert (Task.objects.filter(failures=1, state="COMPLETED").count(), reports(), problems()) == (10, [], [])
+
+
+@task
+def slow(fails):
+    World.current.scheduler.wait(lambda until=World.current.now + 1: World.current.now >= until)
+    if fails:
+        raise ConnectionError
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("fails", "kind"), [(True, "failing"), (False, "behind")])
+def test_a_backlog_of_failing_tasks_is_one_alert(world, alerts, reports, fails, kind):
+    for _ in range(200):
+        slow.enqueue(fails)
+    world.start("--concurrency", "1")
+    world.run(150, step=1)
+    assert ([each.kind for each in alerts], len(reports())) == ([kind], fails)
+    [behind] = [item for item in problems() if item.kind == "behind"]
+    assert ("Most of its runs are failures of" in behind.sentence) == fails
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("foreign", [[], ["shop.gone.*"]])
+def test_a_task_whose_function_is_gone_causes_an_alert(world, alerts, foreign):
+    world.configure(UNCHECKED_FUNCTIONS=foreign)
+    work.enqueue()
+    Task.objects.update(function="shop.gone.work")
+    world.start()
+    world.run(9 * MINUTE, step=20)
+    assert [each for each in alerts if each.kind == "warned"] == []
+    world.run(8 * MINUTE, step=20)
+    titles = [each.message.rpartition(": ")[2] for each in alerts if each.kind == "warned"]
+    assert titles == ([] if foreign else ["No worker has the function."])
 
 
 def test_a_fifth_failure_that_is_dead_is_reported_once(world, reports, events):
@@ -217,7 +282,7 @@ def test_deliberate_retries_are_not_reported(world, reports, events, kind):
     assert (reports(), events, problems()) == ([], [], [])
 
 
-@pytest.mark.parametrize("kind", ["Retry", "Celery", "unavailable mail provider"])
+@pytest.mark.parametrize("kind", ["a subclass of Retry", "Celery", "unavailable mail provider"])
 def test_deliberate_retries_do_not_hide_an_outage_from_the_overview(world, reports, kind):
     for _ in range(5):
         DELIBERATE[kind]()
@@ -230,7 +295,7 @@ def test_deliberate_retries_do_not_hide_an_outage_from_the_overview(world, repor
 def test_an_occasional_success_does_not_hide_that_outage(world):
     world.start()
     for _ in range(4):
-        work.enqueue(), work.using(max_attempts=100).enqueue("retry"), work.using(max_attempts=100).enqueue("retry")
+        work.enqueue(), work.using(max_attempts=100).enqueue("later"), work.using(max_attempts=100).enqueue("later")
         world.run(30, step=5)
     assert [(item.kind, item.level) for item in problems()] == [("failing", "harm")]
 
@@ -269,10 +334,11 @@ def test_a_flood_of_failures_does_not_change_the_verdict_on_other_functions(worl
 
 
 @pytest.mark.thorough
-def test_mail_is_a_problem_once_all_of_it_has_been_deferred_for_half_an_hour(world):
+@pytest.mark.parametrize("error", ["mail", "retry"])
+def test_greylisting_and_polls_are_a_problem_once_nothing_has_completed_for_half_an_hour(world, error):
     world.configure(MAX_ATTEMPTS=1000, BACKOFF_CAP_SECONDS=4 * MINUTE)
     for _ in range(5):
-        work.enqueue("mail")
+        work.enqueue(error)
     world.start()
     world.run(29 * MINUTE, step=MINUTE)
     assert problems() == []
@@ -411,7 +477,11 @@ def letter(context, accepted_at, is_unlucky):
 
 
 @pytest.mark.parametrize(
-    "seconds", [pytest.param(HOUR, marks=pytest.mark.thorough), pytest.param(DAY, marks=pytest.mark.slow)]
+    "seconds",
+    [
+        pytest.param(HOUR, marks=pytest.mark.thorough),
+        pytest.param(DAY, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
+    ],
 )
 def test_a_healthy_site_gets_no_alert(world, reports, alerts, settings, seconds):
     """2 % of the runs fail once, a fifth of the mail is greylisted, and a deploy interrupts tasks every 20 minutes."""
