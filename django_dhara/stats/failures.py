@@ -198,16 +198,20 @@ GROUP BY function, error_class ORDER BY function, count(*) DESC, error_class
 """
 
 
+_STARTS = f"""SELECT started_at FROM dhara_task
+    WHERE {HAS_FAILED} AND backend = %(backend)s AND function = %(function)s AND {sql.has_index("dhara_task_failed")}
+    ORDER BY failures {{}} LIMIT {MAX_TASKS}"""
+#: The oldest task usually has the most failures. If all have equally many, it is usually at the start of the index.
 _FAILING_FOR = f"""/* dhara:failing_for */
-SELECT extract(epoch FROM statement_timestamp() - started_at)::float8 FROM dhara_task
-WHERE {HAS_FAILED} AND backend = %(backend)s AND function = %(function)s AND {sql.has_index("dhara_task_failed")}
-ORDER BY backend DESC, function DESC, failures DESC LIMIT 1
+SELECT extract(epoch FROM statement_timestamp() - min(started_at))::float8
+FROM (({_STARTS.format("DESC")}) UNION ALL ({_STARTS.format("ASC")})) AS task
 """
 
 
 def read_failing_seconds(execute: Execute, backend: str, function: str) -> float | None:
-    """Return how long ago the function's unfinished task with the most failures first ran, if there is one."""
-    return next((seconds for (seconds,) in execute(_FAILING_FOR, {"backend": backend, "function": function})), None)
+    """Estimate how long ago the oldest of a function's failed and unfinished tasks first ran, if there is one."""
+    seconds: float | None = execute(_FAILING_FOR, {"backend": backend, "function": function})[0][0]
+    return seconds
 
 
 def read_lasting_failures(execute: Execute, backend: str, failures: int) -> list[LastingFailures]:

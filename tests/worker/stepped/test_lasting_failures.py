@@ -156,6 +156,16 @@ def test_two_lines_of_one_function_are_two_errors(world, reports):
     assert sorted(record.exc_info[1].args[0] for record in reports()) == ["amount", "customer"]
 
 
+def test_new_tasks_with_the_same_error_are_no_relapse(world, reports):
+    world.start()
+    for _ in range(3):
+        for _ in range(failures.MAX_TASKS):
+            patient.enqueue()
+        world.run(10, step=5)
+        world.run(6 * MINUTE, step=3 * MINUTE)
+    assert len(reports()) == 1
+
+
 def test_a_relapse_is_reported_again(world, reports):
     world.start()
     for count in 1, 2:
