@@ -51,8 +51,7 @@ def waits_for(database: str, id_: UUID) -> str | None:
     if task is None:
         return None
     if task["awaits"]:
-        [progress] = sql.on(database)(_UPSTREAMS, {"id": id_})
-        return describe_progress(*progress)
+        return _describe_upstreams(database, id_)
     execute, backend, line = sql.on(database), task["backend"], task["line"] or ""
     reasons = blocking_reasons(execute, backend, task["function"], line)
     oldest_tasks = find_oldest(execute, backend, current_rules(execute, backend), [line]).values()
@@ -64,6 +63,15 @@ def waits_for(database: str, id_: UUID) -> str | None:
             0, _("due in %(time)s") % {"time": format_duration((task["run_at"] - task["now"]).total_seconds())}
         )
     return ", ".join(reasons) or _("waiting for its turn or a free worker")
+
+
+def _describe_upstreams(database: str, id_: UUID) -> str:
+    """If none of the task's own upstreams is dead, name a dead task that holds them up."""
+    [(total, done, dead, function)] = sql.on(database)(_UPSTREAMS, {"id": id_})
+    causes = () if dead else find_dead_upstreams(sql.on(database), [id_]).values()
+    if cause := Task.objects.using(database).filter(id__in=causes).values_list("function", flat=True).first():
+        dead, function = 1, cause
+    return describe_progress(total, done, dead, function)
 
 
 def describe_progress(total: int, done: int, dead: int, function: str) -> str:

@@ -40,7 +40,10 @@ STEP_SECONDS = 0.5
 COUNT_SECONDS = 10.0
 #: The tasks that a spread applies to. Each term is the condition of an index, so that a count need not read the table.
 _IS_QUEUED = Q(Q(lost=0) | Q(lost__gt=0), state="PENDING") | Q(Q(awaits=None) | Q(awaits__isnull=False), state="HELD")
-_CHANGED_BY = {"revive": Q(state__in=REVIVABLE, finished_at__isnull=False), "run_now": _IS_QUEUED & Q(run_at__gt=Now())}
+_CHANGED_BY = {
+    "revive": Q(state__in=REVIVABLE, finished_at__isnull=False),
+    "run_now": (_IS_QUEUED & Q(run_at__gt=Now())) | Q(state="HELD", awaits=None),
+}
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
 REFUSED, BUSY, MISSING = "refused", "busy", "missing"

@@ -19,7 +19,7 @@ from django_dhara.flows.wait_again import wait_for_revived
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.insert import stall_mark_sql
 from django_dhara.lifecycle.resolve import COPY_OF
-from django_dhara.models.tasks import IS_UNRESOLVED
+from django_dhara.models.tasks import IN_LINE, IS_UNRESOLVED
 from django_dhara.pruning.remove import IS_REMOVABLE, remove_tasks
 from django_dhara.states import EXPECTED, RESOLVED
 
@@ -59,7 +59,10 @@ def _held_cte(applies: str, columns: str = "id") -> str:
 
 _IS_UNFINISHED = "state IN ('PENDING', 'HELD', 'RUNNING')"
 _IS_REVIVABLE = "state IN ('DEAD', 'CANCELED')"
-_IS_SCHEDULED = "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()"
+#: A spread also applies to due tasks that a pause or a limit holds back, which would otherwise all start together.
+_IS_SCHEDULED = (
+    f"(state IN ('PENDING', 'HELD') AND run_at > statement_timestamp() OR %(within)s::float8 > 0 AND {IN_LINE})"
+)
 
 #: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
 #: instructs the task's worker to stop it.
@@ -115,9 +118,9 @@ RETURNING task.id, 'hastened', task.backend, task.queue
 #: Tasks that expire soon are spread over the first half of the time that they have left.
 _SPREAD = """/* dhara:spread */
 UPDATE dhara_task AS task SET run_at = least(
-    CASE WHEN NOT %(may_delay)s THEN run_at END,
-    statement_timestamp() + (to_timestamp(%(end)s + (nr - 1) * %(gap)s) - statement_timestamp()) * least(1, CASE
-        WHEN started_at IS NULL THEN abs(date_part('epoch', expires_at - statement_timestamp())) / 2 / %(seconds)s END))
+    CASE WHEN NOT (%(may_delay)s OR (state = 'HELD' AND run_at <= statement_timestamp())) THEN run_at END,
+    statement_timestamp() + (to_timestamp(%(end)s + (nr - 1) * %(gap)s) - statement_timestamp())
+        * least(1, abs(date_part('epoch', expires_at - statement_timestamp())) / 2 / %(seconds)s))
 FROM unnest(%(id)s::uuid[]) WITH ORDINALITY AS given(id, nr) WHERE task.id = ANY (ARRAY[given.id])
 """
 

@@ -275,6 +275,7 @@ class MemoryBackend(QueueBackend):
         if entry.awaits:
             upstreams = graph.upstreams(entry)
             dead_functions = [upstream.claim.function for upstream in upstreams if upstream.state is State.DEAD]
+            dead_functions = dead_functions or [cause.claim.function for cause in graph.dead_blockers(entry)[:1]]
             completed_count = sum(upstream.state is State.COMPLETED for upstream in upstreams)
             return describe_progress(
                 len(upstreams), completed_count, len(dead_functions), min(dead_functions, default="")

@@ -60,6 +60,12 @@ def upstreams(entry: Entry) -> list[Entry]:
     return _find_reachable(entry.after, _needed_parts)
 
 
+def dead_blockers(entry: Entry) -> list[Entry]:
+    """Return the dead tasks that hold up this entry, directly or through others."""
+    waiting = _find_reachable([entry], lambda each: upstreams(each) if each.awaits else [])
+    return [up for each in waiting if each.awaits == "succeeded" for up in upstreams(each) if up.state is State.DEAD]
+
+
 def find_incomplete_part(step: Entry) -> Entry | None:
     """Return a subtask that has not completed, preferring a dead or canceled one. Return None if all have completed."""
     incomplete_parts = [

@@ -88,18 +88,33 @@ def test_tasks_that_were_not_counted_stay_within_the_duration(frozen_clock, db):
     assert all(0 <= seconds < 60 for seconds in due_in(ids))
 
 
-def test_run_now_delays_no_task(frozen_clock, db):
+def test_run_now_delays_no_scheduled_task(frozen_clock, db):
     ids = many("run_now", 4)
     Task.objects.filter(pk=ids[3]).update(run_at=ahead(5))
     change("run_now", ids, database="default", spread=60)
     assert due_in(ids) == [0, 15, 30, 5]
 
 
+def test_run_now_spreads_the_due_tasks_of_a_paused_function(frozen_clock, db):
+    held = [put(State.HELD, 1000 - n, line="", run_at=ahead(-60)).pk for n in range(4)]
+    ready = put(State.PENDING, 2000, run_at=ahead(-60)).pk
+    assert change("run_now", held, database="default").refused == 4, "without a spread, there is nothing to do"
+    assert finish(begin("run_now", 60), size=3).counts == {"hastened": 4, "refused": 1}
+    assert due_in([ready, *held]) == [-60, 0, 15, 30, 45]
+
+
+def test_a_retry_is_not_spread_beyond_its_expiry(frozen_clock, db):
+    columns = {"line": "", "run_at": ahead(-60), "started_at": ahead(-99), "expires_at": ahead(40)}
+    held = [put(State.HELD, 1000 - n, **columns).pk for n in range(2)]
+    change("run_now", held, database="default", spread=HOUR)
+    assert due_in(held) == [0, 10]
+
+
 def test_tasks_that_expire_are_spread_over_half_of_their_time(frozen_clock, db):
     ids = many("run_now", 4, expires_at=ahead(40))
-    Task.objects.filter(pk=ids[3]).update(started_at=Now())  # a retry does not expire
+    Task.objects.filter(pk=ids[3]).update(started_at=Now())  # a retry can expire too
     change("run_now", ids, database="default", spread=60)
-    assert due_in(ids) == [0, 5, 10, 45]
+    assert due_in(ids) == [0, 5, 10, 15]
 
 
 @pytest.mark.parametrize("size", [1, 500])

@@ -157,6 +157,12 @@ def test_with_fifo_a_scheduled_task_blocks_only_its_own_key():
     assert behind.waits_for().startswith(f"behind the older task {post.module_path} {later.id}, whose attempt 1")
 
 
+def test_a_task_names_the_dead_task_that_is_several_steps_before_it():
+    last = echo.enqueue(echo.enqueue(echo.enqueue(step.enqueue("dies"))))
+    run_all(raise_errors=False)
+    assert last.waits_for() == f"0 of 1 done, {step.module_path} is dead"
+
+
 @only("Inline")
 def test_inline_runs_a_long_chain_during_the_enqueue():
     assert chain(*map(echo.bind, range(250))).return_value == 249
