@@ -252,9 +252,10 @@ def test_a_form_offers_the_list_of_a_model_to_those_who_may_view_it(tea, may_vie
 
 
 @pytest.mark.parametrize("spell", [lambda key: key.hex, lambda key: str(key).upper()])
-def test_an_instance_is_found_and_named_however_its_key_was_spelled(spell, admin_user):
+def test_an_instance_is_found_and_named_however_its_key_was_spelled(spell, admin_user, request):
     site = admin.AdminSite("parcels")
     site.register(Parcel)
+    request.addfinalizer(lambda: site.unregister(Parcel))  # other tests see the site until it is garbage-collected
     result = handle.enqueue(Parcel.objects.create(pk=(key := spell(uuid4()))))
     assert follow_link(Parcel.objects.get()) == {result.id}
     [named] = load_objects(SimpleNamespace(user=admin_user), site, [objects.Reference((), Parcel, key, None)]).values()

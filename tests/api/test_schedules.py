@@ -282,7 +282,8 @@ def test_an_event_is_published_to_its_subscribers(api, subscribed):
 
 def test_an_event_without_subscribers_is_no_error(api):
     assert api.post("/events", {"topic": "order.lost"}).json()["tasks"] == []
-    assert api.get("/topics").json()["topics"][0]["subscribers"] == []
+    [topic] = [each for each in api.get("/topics").json()["topics"] if each["name"] == "order.lost"]
+    assert topic["subscribers"] == []
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,12 @@ from uuid import uuid4
 import pytest
 
 from django_dhara import Retry, Snooze, signals, stats, task
-from django_dhara.contrib.celery import shared_task
+from django_dhara.contrib.celery import Celery, _state
 from django_dhara.mail.delivery import MessageDeferred
 from django_dhara.models import Attempt, Task
 from django_dhara.retry import exponential
 from django_dhara.stats import failures
+from django_dhara.tasks import registry
 from tests.support.sentry import listening
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World, by_hand, row
 
@@ -269,9 +270,21 @@ def test_a_timeout_is_reported_with_the_place_where_it_happened(world, reports):
     assert "world.py" in logging.Formatter().formatException(record.exc_info)
 
 
-@shared_task(autoretry_for=(KeyError,), max_retries=50, default_retry_delay=1)
-def celery_work():
-    raise KeyError
+@pytest.fixture
+def _celery_tasks_are_forgotten(monkeypatch):
+    monkeypatch.setattr(_state, "declared", _state.Declarations())
+    for relayed in signals.task_canceled, signals.task_dead:
+        monkeypatch.setattr(relayed, "receivers", [*relayed.receivers])
+    for name in ("_tasks", "_aliases", "plain_paths", "limited", "followers"):
+        monkeypatch.setattr(registry, name, getattr(registry, name).copy())
+
+
+def enqueue_for_celery():
+    @Celery("shop").task(name="lookup", autoretry_for=(KeyError,), max_retries=50, default_retry_delay=1)
+    def lookup():
+        raise KeyError
+
+    lookup.delay()
 
 
 DELIBERATE = {
@@ -279,11 +292,12 @@ DELIBERATE = {
     "a subclass of Retry": lambda: work.enqueue("later"),
     "unavailable mail provider": lambda: work.enqueue("no mail"),
     "deferred mail": lambda: work.enqueue("mail"),
-    "Celery": celery_work.delay,
+    "Celery": enqueue_for_celery,
 }
 
 
 @pytest.mark.parametrize("kind", DELIBERATE)
+@pytest.mark.usefixtures("_celery_tasks_are_forgotten")
 def test_deliberate_retries_are_not_reported(world, reports, events, kind):
     DELIBERATE[kind]()
     world.start()
@@ -293,6 +307,7 @@ def test_deliberate_retries_are_not_reported(world, reports, events, kind):
 
 
 @pytest.mark.parametrize("kind", ["a subclass of Retry", "Celery", "unavailable mail provider"])
+@pytest.mark.usefixtures("_celery_tasks_are_forgotten")
 def test_deliberate_retries_do_not_hide_an_outage_from_the_overview(world, reports, kind):
     for _ in range(5):
         DELIBERATE[kind]()

@@ -25,7 +25,8 @@ def _spread(e):
 def a_spread_delays_no_task_too_long(e):
     for version in _spread(e):
         limits = [version.at + SECONDS]
-        if all(revival.xid != version.xid for revival in e.lives[version.id].revivals):
+        was_held_back = version.before.state == "HELD" and version.before.run_at <= version.at
+        if not was_held_back and all(revival.xid != version.xid for revival in e.lives[version.id].revivals):
             limits.append(version.before.run_at)
         if version.expires_at and not version.started_at and version.expires_at > version.at:
             limits.append(version.expires_at)
