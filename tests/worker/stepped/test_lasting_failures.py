@@ -176,12 +176,40 @@ def test_a_relapse_is_reported_again(world, reports):
         assert (row(recovering).state, len(reports())) == ("COMPLETED", count)
 
 
+@task(takes_context=True, backoff=3)
+def flaky(context, fails):
+    if fails and not context.failures:
+        raise ConnectionError
+
+
 def test_a_batch_whose_failures_are_cured_at_once_is_not_reported(world, reports):
-    for number in range(60):
-        work.enqueue("name" * (number < 10), times=1)
+    patient.enqueue()  # so that a check is due before the retries
     world.start()
+    world.run(3)
+    for number in range(60):
+        flaky.enqueue(number < 10)
     world.run(30, step=0.5)
     assert (Task.objects.filter(failures=1, state="COMPLETED").count(), reports(), problems()) == (10, [], [])
+
+
+def test_a_few_cured_failures_do_not_count_even_while_another_task_waits(world):
+    for number in range(40):
+        flaky.enqueue(number < 5)
+    world.start()
+    world.run(9, step=1)
+    flaky.enqueue(True)
+    world.run(2, step=1)
+    assert (Task.objects.filter(failures=1, state="PENDING").count(), problems()) == (1, [])
+
+
+def test_a_short_outage_is_no_problem_once_all_its_tasks_have_recovered(world):
+    for _ in range(failures.FEW_RUNS):
+        flaky.enqueue(True)
+    world.start()
+    world.run(11, step=1)
+    assert [item.kind for item in problems()] == ["failing"]
+    world.run(5, step=1)
+    assert problems() == []
 
 
 @task
@@ -260,10 +288,9 @@ def test_a_durable_task_that_makes_progress_is_not_reported(world, reports):
 
 
 def test_a_timeout_is_reported_with_the_place_where_it_happened(world, reports):
-    for _ in range(5):
-        by_hand.using(timeout=5).enqueue()
-        world.run(1)
-    world.start()
+    for queue in ["default"] * 3 + ["mail"] * 2:  # no worker has enough failures to keep the local variables
+        by_hand.using(timeout=5, queue_name=queue).enqueue()
+    world.start("--queues", "default"), world.start("--queues", "mail")
     world.run(20, step=1)
     [record] = [each for each in reports() if each.dhara_event == "task.failing"]
     assert (record.dhara_outcome, record.exc_info[0].__name__) == ("time out", "TaskTimeout")
@@ -314,6 +341,17 @@ def test_deliberate_retries_do_not_hide_an_outage_from_the_overview(world, repor
     world.start()
     world.run(15, step=1)
     assert ([(item.kind, item.level) for item in problems()], reports()) == ([("failing", "harm")], [])
+
+
+def test_earlier_successes_do_not_hide_that_outage(world):
+    for _ in range(20):
+        work.enqueue()
+    world.start()
+    world.run(2 * MINUTE, step=30)
+    for _ in range(5):
+        work.enqueue("later")
+    world.run(15, step=1)
+    assert [item.kind for item in problems()] == ["failing"]
 
 
 @pytest.mark.thorough
