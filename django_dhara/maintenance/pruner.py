@@ -163,9 +163,15 @@ SELECT greatest((SELECT count(*) FROM minute), (SELECT count(*) FROM worker), (S
 
 
 def prune_records(execute: Execute) -> int:
-    """Delete old statistics, worker rows and commands, one batch per table. Return the largest count."""
+    """Delete old statistics, worker rows, commands and turns, one batch per table. Return the largest count."""
     [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
-    return int(count)
+    [[has_turns]] = execute(_HAS_TURNS, {})
+    expiry = f"requested_at + interval '{STALE_RECORD_DAYS} days'"
+    return max(int(count), _prune_by_time(execute, "dhara_heartbeat", "id", expiry) if has_turns else 0)
+
+
+#: Older tables lack this one; see `database/turns.py`.
+_HAS_TURNS = "/* dhara:has_turns */ SELECT has_table_privilege(to_regclass('dhara_heartbeat'), 'DELETE')"
 
 
 _PRUNE_BULK_CHANGES = f"""/* dhara:prune_bulk_changes */

@@ -16,7 +16,7 @@ from django_dhara import stats
 from django_dhara.database import sql
 from django_dhara.humanize import strip_isolates
 from django_dhara.maintenance import pruner
-from django_dhara.models import Command, Minute, Quarter, Queue, Task, Worker
+from django_dhara.models import Command, HeartbeatTurn, Minute, Quarter, Queue, Task, Worker
 from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
 from django_dhara.stats import current as present
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
@@ -573,3 +573,12 @@ def test_current_failures_are_listed_first_and_recovered_functions_are_notices(d
         "notice",
         "over failed in 90 of 122 runs (74%) in the last hour. Failed runs in the last 5 minutes: 0 of 30.",
     )
+
+
+def test_turns_are_pruned_after_a_day_if_their_table_exists(db):
+    execute = sql.on("default")
+    HeartbeatTurn.objects.create(id=1, requested_at=ago(25 * 3600))
+    HeartbeatTurn.objects.create(id=2, requested_at=ago(23 * 3600))
+    assert (pruner.prune_records(execute), HeartbeatTurn.objects.get().id) == (1, 2)
+    execute("DROP TABLE dhara_heartbeat", {})
+    assert pruner.prune_records(execute) == 0
