@@ -252,6 +252,7 @@ def test_a_fifth_failure_that_is_dead_is_reported_once(world, reports, events):
     assert (row(dying).state, [record.dhara_event for record in reports()], len(events)) == ("DEAD", ["task.dead"], 1)
 
 
+@pytest.mark.thorough
 def test_a_task_that_recovers_causes_no_alert(world, reports, alerts):
     recovering = work.enqueue("name", times=5)
     world.start()
@@ -482,6 +483,7 @@ def test_a_failure_that_waits_for_a_check_holds_no_local_variables_and_is_freed_
     assert not heavy_objects
 
 
+@pytest.mark.thorough
 def test_a_new_error_of_a_failing_function_causes_a_second_alert(world, alerts):
     work.enqueue("key")
     for _ in range(200):
