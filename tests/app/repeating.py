@@ -19,7 +19,7 @@ def enqueue_and(context, end):
     if end == "checkpoint":
         context.save_checkpoint(1)
     elif end == "hang":
-        time.sleep(600)
+        time.sleep(600)  # until the timeout ends the run
     elif end == "exit":
         os._exit(1)
     raise ValueError("failed on purpose")
@@ -34,7 +34,7 @@ async def aenqueue_and_fail():
 def write_when_told(path):
     """Like a call to a provider, whose answer arrives when the test creates the file."""
     while not (os.path.exists(path) and cutoff.active_run.get().cutoff):  # noqa: PTH110
-        time.sleep(0.02)
+        time.sleep(0.02)  # no event announces the file or the cutoff
     Note.objects.create(text="sent")
 
 

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_dhara import Limit, task
+from django_dhara import Limit, limits, task
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from tests.support.spreads import VERBS, begin, finish
@@ -51,3 +51,23 @@ def test_a_sleeping_task_goes_on_sleeping(world):
     finish(begin("run_now", 20))
     world.run(30, step=1)
     assert [(row(each).state, row(each).lease) for each in results] == [("PENDING", 2)] * 2
+
+
+@task(takes_context=True)
+def charge(context):
+    if not context.failures:
+        raise ConnectionError
+
+
+def test_the_steps_of_the_how_to_do_not_end_in_a_stampede(world):
+    tasks = [charge.enqueue() for _ in range(4)]
+    world.start()
+    limits.pause(charge)
+    world.run(10, step=1)
+    assert {(row(each).state, row(each).failures) for each in tasks} == {("HELD", 1)}
+    finish(begin("run_now", MINUTE, "function:charge state:pending,held"))
+    limits.resume(charge)
+    for count in range(1, 5):
+        world.run(5, step=1)
+        assert [row(each).state for each in tasks].count("COMPLETED") == count
+        world.run(10, step=1)
