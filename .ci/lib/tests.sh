@@ -1,8 +1,6 @@
 # shellcheck shell=bash
 # The stages that run the tiers of tests. Between them, they run every test.
 
-# The thorough tests whose coverage is measured. Measuring all of them would take longer than a stage may.
-MEASURED_TESTS=(tests/{access,alerts,flows,lifecycle,limits,management,operate,processes,run,steps})
 # The slow tests that keep a core busy for minutes. Beside them, real workers get too little time to finish their tests.
 COMPUTING_TESTS=(tests/{admin,flows,lifecycle,search,stats,upgrades/test_squash.py,worker})
 
@@ -16,8 +14,6 @@ stage_thorough() {
   has deploy_tools
   parallel_tests thorough "$@"
 }
-
-stage_unmeasured() { stage_thorough "${MEASURED_TESTS[@]/#/--ignore=}"; }
 
 stage_deadlines() { serial_tests "deadlines" --tier quick,thorough -m deadline; }
 
@@ -67,30 +63,4 @@ stage_peers() { peer_tests peers slow; }
 peer_tests() {
   has tools && step "install $1" install_peers "$1" || return
   step "$1" "$work/$1/bin/pytest" -q -rfEs -n 2 --tier "$2" -m peers
-}
-
-stage_coverage() {
-  if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
-    local -x COVERAGE_FILE=$PWD/build/coverage/data
-    rm -rf build/coverage
-  else
-    cannot_run "coverage: no Python 3.14 here, and older versions take too long to measure"
-  fi
-  stage_quick
-  stage_thorough "${MEASURED_TESTS[@]}"
-  [[ -v COVERAGE_FILE ]] && step "coverage" check_coverage
-}
-
-# measured COMMAND...
-# Run the command. In the stage `coverage`, record its coverage and that of its workers.
-measured() {
-  [[ -v COVERAGE_FILE ]] && export COVERAGE_PROCESS_START=$PWD/pyproject.toml
-  "$@"
-}
-
-check_coverage() {
-  .venv/bin/coverage combine -q || return
-  # List all files, so that those that no test imports count too.
-  git ls-files "django_dhara/*.py" | xargs .venv/bin/coverage json -q -o "$work/coverage.json" || return
-  .venv/bin/python -m tests.support.coverage_floors "$work/coverage.json"
 }

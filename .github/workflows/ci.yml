@@ -27,8 +27,10 @@ jobs:
           persist-credentials: false
       - id: list
         shell: bash
+        # The two stages of coverage share a job, because the second one reads the data of the first.
         run: |
-          stages=$(bash .ci/run --list ${ARGUMENTS:+"$ARGUMENTS"} | jq -Rcn '[inputs]')
+          jobs='[inputs] | group_by(sub("^coverage-core$"; "coverage")) | map(join(" "))'
+          stages=$(bash .ci/run --list ${ARGUMENTS:+"$ARGUMENTS"} | jq -Rcn "$jobs")
           echo "stages=$stages" >>"$GITHUB_OUTPUT"
         env:
           ARGUMENTS: ${{ inputs.arguments }}
@@ -41,7 +43,7 @@ jobs:
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 105 # enough for two stages, each of which .ci/run stops after 45 minutes
     # .ci/run installs Debian's packages, which it can only do as root. Some tests need an init process to reap children,
     # and others create namespaces.
     container:
@@ -57,7 +59,8 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory '*'
-      - run: bash .ci/run "$STAGE"
+      - run: xargs bash .ci/run <<<"$STAGES"
+        shell: bash
         env:
-          STAGE: ${{ matrix.stage }}
+          STAGES: ${{ matrix.stage }}
           CHAOS_SEED: ${{ inputs.chaos_seed }}

@@ -94,3 +94,14 @@ def test_a_chaos_run_with_another_seed_is_neither_left_out_nor_remembered(ci):
 def test_a_stage_fails_when_its_time_is_up(ci, tmp_path):
     (tmp_path / "build/slow").write_text("stage_began=$((SECONDS - 45 * 60)); step tests sleep 600")
     assert ci("slow") == (1, ["slow"])
+
+
+def test_coverage_needs_the_data_of_its_first_stage_for_the_same_package(ci, tmp_path):
+    (tmp_path / "django_dhara").mkdir()
+    (tmp_path / "django_dhara/a.py").write_text("first = 1")
+    (tmp_path / "build/checks").write_text('install -D /dev/null "$(coverage_file core)"')
+    (tmp_path / "build/slow").write_text("record_coverage() { echo $1 >>build/ran; false; }; stage_coverage")
+    assert ci("slow") == (1, ["slow"])
+    assert ci("checks", "slow") == (0, ["checks", "slow", "rest"])
+    (tmp_path / "django_dhara/a.py").write_text("first = 2")
+    assert ci("slow") == (1, ["slow"])

@@ -1,0 +1,51 @@
+# shellcheck shell=bash
+# Measures the coverage of all quick and thorough tests. That takes longer than one stage may, so two stages share the work.
+
+# The first stage runs the quick tests and these thorough ones. The second one runs the rest, and checks the sum.
+CORE_TESTS=(tests/{access,alerts,flows,lifecycle,limits,management,operate,processes,run,steps})
+
+stage_coverage_core() { record_coverage core core_tests; }
+
+core_tests() {
+  stage_quick
+  stage_thorough "${CORE_TESTS[@]}"
+}
+
+stage_coverage() {
+  if [[ ! -e $(coverage_file core) ]]; then
+    cannot_run "coverage: the stage coverage-core has to run first, with the same files in django_dhara"
+  elif record_coverage rest stage_thorough "${CORE_TESTS[@]/#/--ignore=}"; then
+    step "coverage" check_coverage
+  fi
+}
+
+# coverage_file PART
+# Line numbers are only valid for one version of the package, so the path contains its hash.
+coverage_file() { echo "$PWD/build/coverage/$(git rev-parse "$(hash_of_files):django_dhara")/$1/data"; }
+
+# record_coverage PART COMMAND...
+record_coverage() {
+  if "$python" -c 'import sys; sys.exit(sys.version_info >= (3, 14))'; then
+    cannot_run "coverage: no Python 3.14 here, and older versions take too long to measure"
+    return
+  fi
+  local -x COVERAGE_FILE
+  COVERAGE_FILE=$(coverage_file "$1")
+  rm -rf "${COVERAGE_FILE%/*}"
+  "${@:2}"
+  step "combine the coverage" .venv/bin/coverage combine -q
+}
+
+# measured COMMAND...
+# Run the command. Within `record_coverage`, record its coverage and that of its workers.
+measured() {
+  [[ -v COVERAGE_FILE ]] && export COVERAGE_PROCESS_START=$PWD/pyproject.toml
+  "$@"
+}
+
+check_coverage() {
+  .venv/bin/coverage combine -q --keep "$(coverage_file core)" "$(coverage_file rest)" || return
+  # List all files, so that those that no test imports count too.
+  git ls-files "django_dhara/*.py" | xargs .venv/bin/coverage json -q -o "$work/coverage.json" || return
+  .venv/bin/python -m tests.support.coverage_floors "$work/coverage.json"
+}
