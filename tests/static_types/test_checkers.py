@@ -88,7 +88,8 @@ def run(*command):
 def mypy(folder):
     """Returns each error as (file, line, message). The repository's settings include --strict."""
     found = map(json.loads, run("mypy", "--output=json", *map(str, folder.glob("*.py"))).splitlines())
-    errors = [each for each in found if each["severity"] == "error" and Path(each["file"]).parent == folder]
+    # mypy repeats cached errors with the path of the run that found them, which was in another temporary folder.
+    errors = [each for each in found if each["severity"] == "error" and ROOT not in (ROOT / each["file"]).parents]
     return [(Path(each["file"]).name, each["line"], each["message"]) for each in errors]
 
 
