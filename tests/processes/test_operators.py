@@ -17,6 +17,8 @@ pytestmark = pytest.mark.thorough
 STARTED = "SELECT count(*) FROM dhara_task WHERE lease > 0 OR state = 'CANCELED'"
 UNFINISHED = "SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')"
 COMMANDS = "SELECT count(*) FROM dhara_command WHERE verb = 'CANCEL'"
+#: The number of tasks that an operator races against at a time.
+ROUND = 100
 
 
 def brief(database, name, obedient):
@@ -43,9 +45,9 @@ def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many
     tasks, answers = [], {}
 
     def race():
-        """On a busy machine, the workers can outrun the operator, so it may take several rounds to get each answer."""
+        """Rounds are short, because on a busy machine the operator falls behind and finds only finished tasks."""
         with database.connection.transaction():  # commit together, so that no task starts early
-            added = [brief(database, f"task {n}", bool(n % 2)) for n in range(len(tasks), len(tasks) + many)]
+            added = [brief(database, f"task {n}", bool(n % 2)) for n in range(len(tasks), len(tasks) + ROUND)]
         answers.update(cancel_at_random_moments(database, added, len(tasks)))
         tasks.extend(added)
         until(lambda: database.value(UNFINISHED) == 0)
@@ -53,6 +55,8 @@ def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many
         asked = [task for task in tasks if answers[task] == "requested"]
         return rarest >= many / 50 and "CANCELED" in database.states(*asked)
 
+    for _ in range(many // ROUND - 1):
+        race()
     until(race, what="each answer of cancel(), and a running task that obeys")
     told, runs = Counter(answers.values()), runs_of(database)
     assert sum(told.values()) == len(tasks)
