@@ -13,15 +13,15 @@ core_tests() {
 
 stage_coverage() {
   if [[ ! -e $(coverage_file core) ]]; then
-    cannot_run "coverage: the stage coverage-core has to run first, with the same files in django_dhara"
+    cannot_run "coverage: the stage coverage-core has to run first, with the same files"
   elif record_coverage rest stage_thorough "${CORE_TESTS[@]/#/--ignore=}"; then
     step "coverage" check_coverage
   fi
 }
 
 # coverage_file PART
-# Line numbers are only valid for one version of the package, so the path contains its hash.
-coverage_file() { echo "$PWD/build/coverage/$(git rev-parse "$(hash_of_files):django_dhara")/$1/data"; }
+# The path contains the hash of the files, so that the data of an older package or of older tests never counts.
+coverage_file() { echo "$PWD/build/coverage/$(hash_of_files)/$1/data"; }
 
 # record_coverage PART COMMAND...
 record_coverage() {
@@ -44,6 +44,7 @@ measured() {
 }
 
 check_coverage() {
+  local -x COVERAGE_FILE=$work/coverage-data
   .venv/bin/coverage combine -q --keep "$(coverage_file core)" "$(coverage_file rest)" || return
   # List all files, so that those that no test imports count too.
   git ls-files "django_dhara/*.py" | xargs .venv/bin/coverage json -q -o "$work/coverage.json" || return

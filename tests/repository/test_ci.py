@@ -96,12 +96,10 @@ def test_a_stage_fails_when_its_time_is_up(ci, tmp_path):
     assert ci("slow") == (1, ["slow"])
 
 
-def test_coverage_needs_the_data_of_its_first_stage_for_the_same_package(ci, tmp_path):
-    (tmp_path / "django_dhara").mkdir()
-    (tmp_path / "django_dhara/a.py").write_text("first = 1")
+def test_coverage_needs_the_data_of_its_first_stage_for_the_same_files(ci, tmp_path):
     (tmp_path / "build/checks").write_text('install -D /dev/null "$(coverage_file core)"')
     (tmp_path / "build/slow").write_text("record_coverage() { echo $1 >>build/ran; false; }; stage_coverage")
     assert ci("slow") == (1, ["slow"])
     assert ci("checks", "slow") == (0, ["checks", "slow", "rest"])
-    (tmp_path / "django_dhara/a.py").write_text("first = 2")
+    (tmp_path / "test_new.py").touch()
     assert ci("slow") == (1, ["slow"])
