@@ -68,6 +68,7 @@ def test_losses_are_what_only_the_processes_remember():
     assert verdict.losses(e, 5, 9) == {"tasks lost": 0, "runs undone": 0, "slots repeated": 0}
 
 
-def test_a_canceled_job_may_be_among_the_losses():
+def test_only_an_asynchronous_standby_may_lose_a_canceled_job():
     e = MixedEvidence([{"e": "job canceled", "t": 1, "id": "lost", "began": 0.0, "ended": 0.1}])
     assert mixed.check(e, only=verdict.DESPITE_LOSS).violations == []
+    assert len(mixed.check(e, only={"job"}).violations) == 1

@@ -146,6 +146,13 @@ def no_part_starts_long_after_its_job_was_canceled(e):
                 yield f"task {life.id} started {delay:.1f} s after its job was canceled", life, canceled
 
 
+@rule("job")
+def a_canceled_job_has_a_row(e):
+    for canceled in e.of("job canceled"):
+        if canceled["id"] not in e.lives:
+            yield f"job {canceled['id']} was canceled, but has no row", canceled
+
+
 @rule("left")
 def every_part_of_a_canceled_job_ends(e):
     for canceled, life in _stopped_parts(e):
