@@ -44,8 +44,8 @@ _OTHERS: tuple[tuple[str, str, str, str, Mapping[str, str]], ...] = (
     ("MB added to a site's process", "W27", "memory", US, {"celery-apps": "Celery with its two Django apps"}),
     ("MB for 8 children that import pandas, SciPy and six other libraries", "W28", "memory", US, {CELERY: "Celery"}),
     ("calls to a service that hangs for 40 s, worst round", "W29", "calls", "breaker, 1 worker", _OUTAGE),
-    ("s that other tasks wait meanwhile, p95, worst round", "W29", "wait", "breaker, 1 worker", _OUTAGE),
-    ("s from its return until all tasks are done, worst round", "W29", "recovery", "breaker, 1 worker", _OUTAGE),
+    ("seconds that other tasks wait meanwhile, p95, worst round", "W29", "wait", "breaker, 1 worker", _OUTAGE),
+    ("seconds to catch up once the service is back, worst round", "W29", "recovery", "breaker, 1 worker", _OUTAGE),
 )
 
 
