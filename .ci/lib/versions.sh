@@ -13,7 +13,8 @@ on_version() {
       cannot_run "PostgreSQL ${1#pg}: neither the distribution's nor micromamba is here"
     fi
   elif python_of "${1:3:2}" >/dev/null || install_python "3.${1:3:2}"; then
-    has tools && step "tox $1" .venv/bin/tox run -q -e "$1" -- -q -n 3
+    # An earlier run may have left an unfinished environment, or one whose interpreter was in its temporary folder.
+    has tools && step "tox $1" .venv/bin/tox run -q --recreate -e "$1" -- -q -n 3
   else
     cannot_run "tox $1: no Python 3.${1:3:2} here"
   fi
