@@ -631,6 +631,11 @@ def a_part_starts_late_on_a_healthy_worker(s, wrong):
     s.run("d")
 
 
+@breaks(jobs.a_canceled_job_has_a_row)
+def a_canceled_job_is_lost(s, wrong):
+    s.add("a").event("job canceled", id="b" if wrong else "a", began=s.t, ended=s.t)
+
+
 @breaks(jobs.every_part_of_a_canceled_job_ends)
 def a_part_is_left_waiting(s, wrong):
     with_a_canceled_job(s).change("c", "HELD" if wrong else "CANCELED")
