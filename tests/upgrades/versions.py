@@ -15,10 +15,10 @@ from tests.support.processes import Crew, Process
 HERE = Path(__file__).parent
 
 NAMES = ("previous", "present")
-#: The releases that introduced the table formats 1 to 5. Every later version can read their data.
+#: The releases that introduced the table formats 1 to 6. Every later version can read their data.
 FIRST, SECOND = "36add36a08f84050d141edcb0ed3b89f2f11345d", "dc274814bf0ff06ebf225cbc724123593a5f24a2"
 THIRD, FOURTH = "85bff0d5046156af408a5c31dcaa46144fb182d6", "e9335811054b4ab5c26f6e8910647f8bf17ebe54"
-FIFTH = "8c3d7170b1fd278ad9426bb6896dc33e026c6533"
+FIFTH, SIXTH = "8c3d7170b1fd278ad9426bb6896dc33e026c6533", "29e731927e655f4d0a7f0c145c1394d10ce5ba4c"
 
 
 class NoHistory(Exception):
