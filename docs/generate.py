@@ -40,7 +40,7 @@ import django_dhara
 from benchmarks import estimate, manual
 from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, routes  # noqa: F401 - the addresses declare all calls
-from django_dhara.conf import defaults, project
+from django_dhara.conf import project
 from django_dhara.enqueue import general
 from django_dhara.run import execution, stops
 from django_dhara.steps.running.step_methods import StepMethods
@@ -52,14 +52,12 @@ from django_dhara.telemetry import log_lines
 def options_table() -> str:
     """Every option of a queue backend, and why it is as it is, from the `#:` comments in conf/options.py."""
     rows = ["| option | default | limits | why |", "|---|---|---|---|"]
-    for name, why in (reasons(conf.Options) | reasons(conf.TaskRules)).items():
-        if (option := conf.OPTIONS.get(name)) is None:
-            continue
+    for name, why in reasons(conf.Options).items():
+        option = conf.OPTIONS[name]
         limits = " to ".join(_number(option.metadata[end]) for end in ("at_least", "at_most") if end in option.metadata)
-        value = defaults.NEW_VALUES.get(name, option.default)
+        value = option.default
         default = _number(value) if type(value) in (int, float) else f"`{value!r}`"
-        mark = " †" if name in defaults.NEW_VALUES else ""
-        rows.append(f"| `{name.upper()}` | {default}{mark} | {limits} | {why} |")
+        rows.append(f"| `{name.upper()}` | {default} | {limits} | {why} |")
     return "\n".join(rows)
 
 

@@ -60,7 +60,6 @@ DATABASES = {"default": env.db("DATABASE_URL") if "DATABASE_URL" in env.ENVIRON 
 DATABASES["default"].setdefault("CONN_MAX_AGE", 60)
 
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": [], "OPTIONS": {}}}
-DHARA = {"DEFAULTS": "1.2"}
 
 # The admin shows what a failed or long run has logged. Without this, that would be only warnings and errors.
 LOGGING = {"version": 1, "disable_existing_loggers": False, "loggers": {"example_project.shop": {"level": "INFO"}}}

@@ -25,9 +25,8 @@ if "DATABASE_URL" not in os.environ:
     # Two test runs on one machine share the private server, but not their tables.
     DATABASES["default"]["TEST"] = {"NAME": f"test_dhara_{os.getpid()}"}
 TASKS["default"]["OPTIONS"] = {"SWEEP_SECONDS": 0.3, "POLL_SECONDS": 0.2}
-DHARA = {"DEFAULTS": os.environ.get("DHARA_TEST_DEFAULTS", "1.2")}
 SILENCED_SYSTEM_CHECKS = ["dhara.I005"]  # the modules of tests/app read variables of their own
-DHARA |= json.loads(os.environ.get("DHARA_TEST_SETTINGS", "{}"))
+DHARA = json.loads(os.environ.get("DHARA_TEST_SETTINGS", "{}"))
 if "DHARA_TEST_DB" in os.environ:
     # A worker that a test has started: on the test's database, and with all that it has to say. It shows no pages, and
     # children that need not import those start sooner.

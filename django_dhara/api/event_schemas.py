@@ -21,7 +21,7 @@ class NewEvent(RequestBody):
     typed: bool | None = Field(
         None,
         description="Whether to convert the arguments to each subscriber's annotated types. "
-        "The default is `API_TYPED`.",
+        "They are converted by default.",
     )
     keep: Duration | None = Field(
         None,

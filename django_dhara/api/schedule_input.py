@@ -35,8 +35,7 @@ def build(
     """Build a schedule definition from a request.
 
     Args:
-        current: the existing schedule's function and arguments. Passed only if the arguments are typed or may be
-            redacted, if the request keeps them, or with `API_TYPED`.
+        current: the existing schedule's function and arguments.
         backend: the alias of the backend that stores the schedule.
 
     Raises:

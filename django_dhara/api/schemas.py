@@ -135,7 +135,8 @@ class NewTask(RequestBody):
     )
     typed: bool | None = Field(
         None,
-        description="Whether to convert the arguments to the function's annotated types. The default is `API_TYPED`.",
+        description="Whether to convert the arguments to the function's annotated types. They are converted by "
+        "default, except for Celery's tasks.",
     )
     queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
@@ -194,7 +195,7 @@ class Selection(RequestBody):
     backend: Text | None = Field(None, description="An alias in TASKS. Defaults to the first Dhara backend.")
 
 
-_SUBTASKS = "Whether to cancel subtasks and called tasks too. The default is `CANCEL_SUBTASKS`."
+_SUBTASKS = "Whether to cancel subtasks and called tasks too. They are canceled by default."
 
 
 class CancelSelection(Selection):

@@ -66,7 +66,7 @@ def _deliver(context: Context, mailer: str | None) -> None:
 
 
 def _cancel_if_expired() -> None:
-    """A message should not be late because of a later run, even where `RETRY_DEADLINES` would let that start."""
+    """A message should not be late because of a later run, even where `run/deadlines.py` would let that start."""
     run = current_run.get()
     if run and run.claim.lease > 1 and cast("QueueBackend", task_backends[run.alias]).is_past_expiry(run.claim.id):
         raise Cancel("It expired before it could be delivered.")

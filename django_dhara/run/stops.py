@@ -28,7 +28,7 @@ class Stop(StrEnum):
     #: The worker is about to stop, and gives the function time to finish. The outcome is the usual one.
     DRAINING = "draining"
     #: The task is CANCELED when the function ends. If that returns, it is COMPLETED instead, unless the function has
-    #: seen the cancellation under `CANCEL_ON_RETURN`.
+    #: seen the cancellation.
     CANCELED = "canceled"
     #: The database has rejected a renewal, so another worker may be running the task. No outcome is stored, whatever
     #: other reasons the run has.
@@ -106,8 +106,6 @@ RESPONSES = {
         Place.SHARED_CHILD: Response(Means.RAISE, CancelledError, CLEANUP_SECONDS),
     },
     Stop.CLEANUP_OVERDUE: {Place.CHILD: Response(Means.KILL, Halt, 0.0)},
-    # Without `STOP_LAST_ATTEMPT`, a last attempt in the worker's own process is not cut off, unless it is atomic or
-    # canceled; see `threads/timeouts.py`.
     Stop.TIMED_OUT: {
         Place.THREAD: Response(Means.NOTHING, TaskTimeout, 0.0),
         Place.EVENT_LOOP: Response(Means.RAISE, TaskTimeout, 2.0),

@@ -52,8 +52,7 @@ class Task(DjangoTask, Generic[P, R]):
     and `R` is its return type.
     """
 
-    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1. If the option
-    #: `START_ONCE` is off, such a task still starts again after a shutdown has interrupted it.
+    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
     max_attempts: int | None = field(default=None, compare=False)
     #: `backoff(exception, task_result)` returns the time until the next attempt, or None for no retry. See `retry`.
     backoff: Backoff | None = field(default=None, compare=False)
@@ -173,8 +172,7 @@ class Task(DjangoTask, Generic[P, R]):
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task instead of adding a new one. A finished task exists for at least
                 RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
-                differ. A UUID or an integer is stored as text. With REFUSE_CANCELED_KEYS, the key of a CANCELED task
-                raises `KeyCanceled`.
+                differ. A UUID or an integer is stored as text. The key of a CANCELED task raises `KeyCanceled`.
             timeout, soft_timeout: seconds or a timedelta.
             unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
             after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.

@@ -306,11 +306,10 @@ class MemoryBackend(QueueBackend):
         """Return the entry for a call, and whether it is new."""
         if owner := duplicates.find_owner(row, lambda place: self.memory.keyed(*place)):
             result = as_duplicate(row, owner, owner.result)  # raises if the arguments differ
-            duplicates.refuse_if_canceled(row, owner, result, self.settings)
-            duplicates.warn_if_dropped(row, result, owner.metadata, self.settings)
+            duplicates.refuse_if_canceled(row, owner, result)
+            duplicates.warn_if_dropped(row, result)
             return owner, False
         if row.unique is not None and (existing := self._find_twin(row, row.unique)) is not None:
-            duplicates.warn_if_dropped(row, existing.result, existing.metadata, self.settings)
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
                 _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)

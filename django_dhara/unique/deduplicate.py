@@ -106,8 +106,6 @@ def _merge_into_existing(
     """
     if not _is_duplicate(equal_calls[0], existing_task):
         return False
-    for call in equal_calls:
-        call.twin_metadata = existing_task.metadata
     if not existing_task.is_waiting:
         return True
     if existing_task.expires and not keys.extend_expiry(execute, existing_task.task, [*map(new_task, equal_calls)]):

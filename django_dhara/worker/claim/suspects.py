@@ -6,8 +6,8 @@ its worker even from a child process, for example by using up a container's memo
 repeatedly lost task at a time. As a result, a task that crashes workers can interrupt a harmless task at most twice in
 a row.
 
-With `SHARE_SUSPECTS`, coroutines that have been lost only once first share a child process, and do not count toward the
-limit. If that child dies, it has cost them one more lost run.
+Coroutines that have been lost only once first share a child process, and do not count toward the limit. If that child
+dies, it has cost them one more lost run.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ class Suspects:
 
     Args:
         limit: the maximum number of suspects to hold at once.
-        shared_child: runs the coroutines that may share a child process, or None if none may.
+        shared_child: runs the coroutines that may share a child process.
     """
 
-    def __init__(self, limit: int, pool: ProcessExecutor, shared_child: SharedChild | None = None) -> None:
+    def __init__(self, limit: int, pool: ProcessExecutor, shared_child: SharedChild) -> None:
         self._limit, self._pool, self.shared_child = limit, pool, shared_child
         #: The suspicion level of each unsettled run, which shows how likely its task is to have crashed a worker.
         self._suspicion_levels: dict[Run, int] = {}
@@ -54,7 +54,7 @@ class Suspects:
         if not self._suspicion_levels and not self.isolated and not self.shared:
             return Demand(limit, 1, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
         capacity = min(self._limit - len(self._suspicion_levels), self._max_children - len(self.isolated))
-        if capacity <= 0 and self.shared_child and "async" in kinds and not self._pool.has_given_up:
+        if capacity <= 0 and "async" in kinds and not self._pool.has_given_up:
             return Demand(limit, limit, left_out, kinds | {"shared suspect"}, CLEARED, registry.async_paths)
         if capacity <= 0:
             return Demand(limit, limit, left_out, kinds, CLEARED)
@@ -70,7 +70,7 @@ class Suspects:
     def share(self, run: Run) -> bool:
         """Execute a coroutine in the shared child, instead of calling `add()`. Return False if it may not share."""
         claim = run.claim
-        if self.shared_child is None or not may_share_child(claim.suspicion, claim.lost, claim.metadata):
+        if not may_share_child(claim.suspicion, claim.lost, claim.metadata):
             return False
         if not self._pool.may_start_extra_children():
             return False
@@ -113,11 +113,11 @@ class Suspects:
 
     def take_back_unshared(self) -> list[Run]:
         """Remove and return the runs whose shared child has failed to start. Few of them may run in the worker."""
-        return self.shared_child.take_stranded() if self.shared_child and self.shared else []
+        return self.shared_child.take_stranded() if self.shared else []
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs that have not started."""
-        waiting_runs = self.shared_child.take_back() if self.shared_child else []
+        waiting_runs = self.shared_child.take_back()
         return self._pool.take_back_suspects(len(self.isolated)) + waiting_runs
 
 
