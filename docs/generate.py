@@ -41,7 +41,7 @@ from benchmarks import estimate, manual
 from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, routes  # noqa: F401 - the addresses declare all calls
 from django_dhara.conf import project
-from django_dhara.enqueue import general
+from django_dhara.enqueue import AliasWarning
 from django_dhara.run import execution, stops
 from django_dhara.steps.running.step_methods import StepMethods
 from django_dhara.tasks import backoff
@@ -245,7 +245,7 @@ def policies_list() -> str:
 
 def warning_text() -> str:
     """What AliasWarning is."""
-    return f"`django_dhara.enqueue.AliasWarning`: {_text(general.AliasWarning)}"
+    return f"`django_dhara.enqueue.AliasWarning`: {_text(AliasWarning)}"
 
 
 def _entry(name: str, thing: Any) -> str:

@@ -30,7 +30,7 @@ from django.core.management import call_command
 from benchmarks.peers.shared import harness
 from django_dhara import lifecycle
 from django_dhara.encoding.ids import new_id_as_text
-from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
+from django_dhara.lifecycle import Claim, Ending, QueueSelection, SettleResult
 from django_dhara.states import Completed
 
 _BATCH = 500
@@ -58,7 +58,7 @@ class Loop:
     def claim(self) -> list[Claim]:
         """Claim a batch."""
         return lifecycle.claim(
-            self._execute, "default", Wanted("default"), self._worker,
+            self._execute, "default", QueueSelection("default"), self._worker,
             limit=self._batch, suspects=1, lease_seconds=_LEASE_SECONDS,
         ).claims  # fmt: skip
 
@@ -68,7 +68,7 @@ class Loop:
         while endings:
             answers = lifecycle.settle(self._execute, self._worker, endings, max_interrupted=20)
             # Rows that another claim has briefly locked are tried again.
-            endings = [ending for ending, answer in zip(endings, answers, strict=True) if answer == Settled(None)]
+            endings = [ending for ending, answer in zip(endings, answers, strict=True) if answer == SettleResult(None)]
 
     def _execute(self, statement: str, parameters: Mapping[str, Any]) -> list[tuple[Any, ...]]:
         return self._connection.execute(statement, parameters).fetchall()

@@ -3,11 +3,10 @@
 import atexit
 import time
 
-from django_dhara.dependencies import links
-
 from benchmarks.ours.tasks import noop, stamp
 from benchmarks.peers.shared import harness
 from django_dhara import batch, enqueue_many, lifecycle
+from django_dhara.flows import links
 
 
 def members(count: str) -> None:

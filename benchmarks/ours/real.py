@@ -11,7 +11,7 @@ from django.db import transaction
 
 from benchmarks.peers.shared import harness, orders
 from django_dhara import Limit, enqueue_many, task
-from django_dhara.run import isolation  # type: ignore[attr-defined]  # this path also works with `--against`
+from django_dhara.run.connections import isolation
 
 #: Whether a loop treats its connection after each call as a worker does. No worker can be faster than such a loop.
 _IS_ISOLATED = bool(os.environ.get("BENCH_ISOLATED"))

@@ -378,7 +378,7 @@ _REMEDIES = {
     "django.contrib.auth.models.AnonymousUser": "pass None if the user is not logged in",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
-    "django_dhara.results.TaskResult": "use its id; a result can only be passed directly or inside a list or dict",
+    "django_dhara.tasks.results.TaskResult": "use its id; a result can only be passed directly or in a list or dict",
     "builtins.object": "use str, int, float, bool, None, or lists and dicts of them",
 }
 

@@ -213,9 +213,9 @@ class Task(DjangoTask, Generic[P, R]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the function by its path, as Django 6.1 does.
 
-        `backoff` and `limits` are left out, because they may contain lambdas. So are the fields that 1.0 lacks.
+        `backoff` and `limits` are left out, because they may contain lambdas.
         """
-        left_out = "func", "backoff", "limits", "_named", "_group"
+        left_out = "func", "backoff", "limits"
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in left_out}
         return _unpickled, (registry.path_of(self), options)
 

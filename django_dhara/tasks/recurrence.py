@@ -101,9 +101,6 @@ class Recurrence:
         return self.jitter * (int.from_bytes(digest) / 2**64)
 
 
-# The pickle of a task names this class by its module, and the previous release must be able to read it.
-Recurrence.__module__ = "django_dhara.recurrence"
-
 #: The ways to specify when a schedule is due. A string is short for `cron(string)`, and a duration is short for
 #: `every(duration)`.
 Times = Recurrence | str | timedelta | float

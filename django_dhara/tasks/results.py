@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import inf
@@ -252,20 +251,6 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     async def arefresh(self) -> None:
         """Asynchronous version of `refresh()`."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
-
-
-def _set_state(result: TaskResult, state: list[Any]) -> None:
-    """Unpickle a result. One of version 1.0 lacks the last field."""
-    object.__setattr__(result, "_warnings", ())
-    for each, value in zip(dataclasses.fields(result), state, strict=False):
-        object.__setattr__(result, each.name, value)
-
-
-# Before Python 3.11.4, `@dataclass` would replace a method of this name.
-TaskResult.__setstate__ = _set_state  # type: ignore[attr-defined]
-# A pickle names the class by its module, and the previous release must be able to read it. The advice for
-# a result that cannot be stored, in `encoding/jsonb.py`, is found by this path too.
-TaskResult.__module__ = "django_dhara.results"
 
 
 def describe_failure(result: TaskResult) -> str:

@@ -101,7 +101,3 @@ class Unique(UniqueOption):
         }
         encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()
-
-
-# The pickle of a task names this class by its module, and the previous release must be able to read it.
-Unique.__module__ = "django_dhara.unique"

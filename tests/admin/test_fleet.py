@@ -79,7 +79,7 @@ def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     body = shown(client.get(LIST))
     assert "mail ✓ Active 2 40 s 1 1" in body
     [line] = client.get(LIST).context["rows"]
-    assert (line.recent.failed, line.hour.failed, line.row.past()[0].runs) == ("3", "3", 93)
+    assert (line.recent.failed, line.hour.failed, line.row.recent_totals()[0].runs) == ("3", "3", 93)
     assert (line.recent.latency, line.hour.latency) == ("252 ms", "997 ms")
     assert line.recent.rate == "6"
     assert len(line.row.servers) == 1

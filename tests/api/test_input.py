@@ -90,12 +90,14 @@ def test_a_field_of_a_bulk_enqueue_is_not_ignored_in_the_url(api, scene):
 def test_nul_in_an_address_of_the_admin_finds_nothing(db, model, key):
     client, page = a_client(superuser=True), admin.site.get_model_admin(model)
     routes = [str(each.pattern) for each in page.get_urls() if isinstance(each, URLPattern)]
-    addresses = [page.list_address + route.replace("<path:object_id>", key) for route in routes if "object_id" in route]
+    addresses = [
+        page.changelist_url + route.replace("<path:object_id>", key) for route in routes if "object_id" in route
+    ]
     assert addresses
     for address in addresses:
         for response in (client.get(address), client.post(address, {"confirmed": "1"})):
             assert response.status_code in (302, 400, 403, 404, 405), address
-    assert client.get(page.list_address, {"q": "a\0b"}).status_code in (200, 302)
+    assert client.get(page.changelist_url, {"q": "a\0b"}).status_code in (200, 302)
 
 
 @pytest.mark.parametrize("id_", [1, "0198c5f2-0000-7000-8000-000000000000"])

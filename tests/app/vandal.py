@@ -13,8 +13,8 @@ PLACES = {
     "herald": ("django_dhara.run.threads.signal_thread", "SignalThread", "_call"),
     "run thread": ("django_dhara.run.threads.executors", "ThreadExecutor", "_work"),
     "event loop": ("asyncio.base_events", "BaseEventLoop", "_run_once"),
-    "child's thread": ("django_dhara.run.children", "ProcessExecutor", "_serve_one", "_serve_batch"),
-    "child's ear": ("django_dhara.run.child", "Child", "_dispatch_message"),
+    "child's thread": ("django_dhara.run.processes.process_executor", "ProcessExecutor", "_serve_one", "_serve_batch"),
+    "child's ear": ("django_dhara.run.processes.child_main", "Child", "_dispatch_message"),
 }
 
 

@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 from django_dhara.conf.defaults import VERSIONS
+
 from tests.chaos import document
 from tests.chaos.checker import Verdict
 from tests.chaos.plan import Plan

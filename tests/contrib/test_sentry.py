@@ -14,7 +14,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_finished
 from django_dhara.contrib.sentry import arguments, listener
 from django_dhara.contrib.sentry.apps import SentryConfig
-from django_dhara.enqueue.general import AliasWarning
+from django_dhara.enqueue import AliasWarning
 from django_dhara.run import announcements
 from django_dhara.testing import run_all
 from tests.app import tasks

@@ -3,8 +3,8 @@
 from importlib import import_module
 
 import pytest
-
 from django_dhara.conf.defaults import ROWS, VERSIONS
+
 from django_dhara.testing import run_all
 
 pytestmark = pytest.mark.thorough

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from django.core.checks import INFO, run_checks
 from django.core.exceptions import ImproperlyConfigured
+from django_dhara.conf.defaults import APPLY_AT_ONCE, NEW_VALUES, RULES
 
 import django_dhara
 from django_dhara import Context, enqueue_many, task
 from django_dhara.checks.settings import check_defaults
 from django_dhara.conf import OPTIONS, Options, project, read_options
-from django_dhara.conf.defaults import APPLY_AT_ONCE, NEW_VALUES, RULES
 from django_dhara.encoding import stored_options
 from django_dhara.models import Task
 from django_dhara.testing import run_all

@@ -36,9 +36,10 @@ from django_dhara.compat import (
 )
 from django_dhara.database import notify, sql
 from django_dhara.encoding.ids import new_id
+from django_dhara.enqueue import AliasWarning
 from django_dhara.enqueue import general as enqueue_module
 from django_dhara.enqueue import plain as enqueue_plain
-from django_dhara.enqueue.general import AliasWarning, current_task
+from django_dhara.enqueue.general import current_task
 from django_dhara.errors import (
     ArgumentsError,
     IdempotencyConflict,

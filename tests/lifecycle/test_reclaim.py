@@ -150,7 +150,7 @@ def worker():
     options = replace(backend.settings, durable_claims=False)
     with (
         closing(Waker()) as waker,
-        closing(ClaimedRuns(WORKER, backend, options, Reports(waker.ring), alarm=waker, fail=pytest.fail)) as runs,
+        closing(ClaimedRuns(WORKER, backend, options, Reports(waker.wake), waker=waker, fail=pytest.fail)) as runs,
     ):
         yield runs, Leases(WORKER, runs, options, on_lost=pytest.fail, register=pytest.fail)
 
@@ -160,7 +160,7 @@ def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessio
     (mine, other), (runs, leases) = sessions(2), worker
     task = undone(mine)
     runs.take([task.claim], lease_ends=0.0)
-    until(lambda: runs.gather() or runs.endings)
+    until(lambda: runs.collect_ended_runs() or runs.endings)
     other.begin()
     other.execute("SELECT 1 FROM dhara_task FOR UPDATE", {})
     leases.reclaim(mine.execute)

@@ -67,7 +67,7 @@ def test_only_one_of_two_workers_gets_a_free_slot(has_row):
     if has_row:
         end(taken())
     seen = [rooms_of("pdf"), rooms_of("pdf")]
-    answers = [claim_limited(here, RENDER, rooms.share_out(["pdf\n"], 9), rooms, TERMS) for rooms in seen]
+    answers = [claim_limited(here, RENDER, rooms.allocate(["pdf\n"], 9), rooms, TERMS) for rooms in seen]
     assert [(len(claims), missed) for claims, missed in answers] == [(2, set()), (0, {"pdf\n"})]
 
 
@@ -190,7 +190,7 @@ def test_a_freed_slot_goes_to_the_higher_priority():
     enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
     taker = LimitClaimer(QueueSelection("default"), 1)
     end(taken(2, taker=taker)[:1])  # frees a slot without telling the claimer, as when a rate earns a token
-    claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
+    claims = taker.claim(here, TERMS, 1) or taker.claim(here, TERMS, 1) or taker.claim(here, TERMS, 1)
     assert [claim.priority for claim in claims] == [9]
 
 
@@ -212,8 +212,8 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
 def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claim_planner.monotonic", iter([100.0, 160.0]).__next__)
     taker = LimitClaimer(QueueSelection("default"), 1)
-    taker.look(here)
-    assert taker.look_at < 160
+    taker.scan(here)
+    assert taker.scan_at < 160
 
 
 def test_a_new_key_is_found_without_waiting_for_a_slow_scan(monkeypatch):

@@ -1,6 +1,5 @@
 """How warnings are stored, found, shown and removed."""
 
-import pickle
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -23,7 +22,6 @@ from django_dhara.pruning.cleanup import LOGS, Orphans
 from django_dhara.search import sources
 from django_dhara.stats import warned
 from django_dhara.telemetry.task_warnings import WarningKind
-from tests.app.tasks import add
 from tests.support.api import Api, a_secret
 from tests.support.logs import a_log, a_warning
 from tests.support.rows import WORKER, a_task, ago
@@ -192,13 +190,3 @@ def test_a_locked_warning_is_skipped(commits):
         other.execute("DELETE FROM dhara_log")
         a_warning(task)
     assert messages() == []
-
-
-def test_results_and_tasks_that_were_pickled_by_1_0():
-    result = add.enqueue(1)
-    old = object.__new__(type(result))
-    old.__setstate__(result.__getstate__()[:-1])
-    assert (old.warnings, pickle.loads(pickle.dumps(old))) == ((), result)
-    restore, (path, options) = add.__reduce__()
-    assert "_group" not in options  # as in 1.0
-    assert restore(path, options).using(priority=1).enqueue(1)

@@ -386,11 +386,11 @@ def test_histograms_are_cumulative():
 _PROCESS = """
 import sys, django
 django.setup()
-from django_dhara import meter
+from django_dhara.telemetry import counters
 from tests.app.tasks import add
 for _ in range(int(sys.argv[1])):
-    meter.ENQUEUED.add("default", "q", "f")
-    meter.PUBLISHED.add("default", "order.placed", "yes")
+    counters.ENQUEUED.add("default", "q", "f")
+    counters.PUBLISHED.add("default", "order.placed", "yes")
 from django_dhara.metrics import urls
 families = {"dhara_tasks_enqueued", "dhara_events_published"}
 found = {tuple(s.labels.values())[2:]: s.value for f in urls.registry().collect() if f.name in families

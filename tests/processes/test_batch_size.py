@@ -41,4 +41,4 @@ def test_the_size_never_drops_below_the_minimum():
     portion = BatchSize(100)
     for _ in range(9):
         said(portion, 100, most=0)
-    assert portion.size == BatchSize.LEAST
+    assert portion.size == BatchSize.MIN_SIZE

@@ -151,7 +151,7 @@ def here(db):
     def beat():
         present._memory_at = 0.0
         said.clear()
-        present.tell_memory(execute, [])
+        present.update_memory(execute, [])
         return len(said)
 
     return beat

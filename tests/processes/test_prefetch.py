@@ -96,18 +96,18 @@ def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
 @pytest.mark.versions
 def test_nothing_is_prefetched_until_run_times_are_known():
     pace = Prefetch(4, 500)
-    assert (pace.room(0), pace.room(4)) == (4, 0)
+    assert (pace.free_capacity(0), pace.free_capacity(4)) == (4, 0)
     for _ in range(200):
-        pace.ended(0.0001)
-    assert pace.room(0) > 400
+        pace.record_duration(0.0001)
+    assert pace.free_capacity(0) > 400
     pace.stalled()
-    assert pace.room(0) == 4
+    assert pace.free_capacity(0) == 4
 
 
 def after_many(seconds, **options):
     pace = Prefetch(20, 1000, **options)
     for _ in range(1000):
-        pace.ended(seconds)
+        pace.record_duration(seconds)
     return pace
 
 
@@ -125,34 +125,34 @@ def test_child_processes_prefetch_more_than_threads_only_if_functions_are_short(
 
 def test_a_few_slow_runs_do_not_shrink_a_large_prefetch():
     pace = after_many(0.00001)
-    pace.brought(1000, 30_000)
+    pace.record_claim(1000, 30_000)
     for seconds in (0.01, 0.01):
-        pace.ended(seconds)
+        pace.record_duration(seconds)
     assert pace.prefetch == 1000
     for _ in range(20):
-        pace.ended(0.5)
+        pace.record_duration(0.5)
     assert pace.prefetch < 60
 
 
 def test_the_size_of_the_last_arguments_limits_the_prefetch():
     pace = after_many(0.00001)
-    pace.brought(10, 10_000_000)
-    pace.brought(0, 0)
+    pace.record_claim(10, 10_000_000)
+    pace.record_claim(0, 0)
     assert pace.prefetch == 32
-    pace.brought(10, 1000)
+    pace.record_claim(10, 1000)
     assert pace.prefetch == 1000
 
 
 @pytest.mark.versions
 def test_async_capacity_limits_a_claim_only_if_claims_contain_coroutines():
     mix = MixedClaimSizer()
-    assert mix.fitting(500, 100) == 100
-    mix.brought(0, 100)
-    assert mix.fitting(500, 100) == 500
-    mix.brought(50, 100)  # a quarter, averaged over the last two claims
-    assert mix.fitting(500, 100) == 400
+    assert mix.mixed_claim_size(500, 100) == 100
+    mix.record_claim(0, 100)
+    assert mix.mixed_claim_size(500, 100) == 500
+    mix.record_claim(50, 100)  # a quarter, averaged over the last two claims
+    assert mix.mixed_claim_size(500, 100) == 400
     for _ in range(12):
-        mix.brought(100, 100)
-    assert mix.fitting(500, 100) == 100
-    mix.brought(0, 0)
-    assert mix.fitting(500, 100) == 100
+        mix.record_claim(100, 100)
+    assert mix.mixed_claim_size(500, 100) == 100
+    mix.record_claim(0, 0)
+    assert mix.mixed_claim_size(500, 100) == 100

@@ -213,14 +213,14 @@ def test_a_listener_that_stops_receiving_is_replaced(database):
     other.open()
     try:
         assert ears.open(other)
-        until(lambda: ears.heard() == [] and ears.hears)
+        until(lambda: ears.read_notified_queues() == [] and ears.is_receiving)
         session = ears._session.raw
         assert session.info.get_parameters()["keepalives_idle"] == "30"
         session.execute("UNLISTEN *")  # as if a proxy had silently dropped the connection
         ears._listener.test_at = 0.0
-        until(lambda: ears.open(other) or ears.heard())
+        until(lambda: ears.open(other) or ears.read_notified_queues())
         assert ears._session.raw is not session
-        until(lambda: ears.heard() == [] and ears.hears)
+        until(lambda: ears.read_notified_queues() == [] and ears.is_receiving)
     finally:
         ears.close()
         other.close()

@@ -145,15 +145,15 @@ def test_an_error_in_the_settle_thread_is_passed_to_the_control_loop(monkeypatch
     session, rung, failed = Session(), [], []
     clerk = SettleThread(session, lambda: rung.append(True), failed.append)
     clerk.start(job)
-    until(lambda: clerk.has_done)
+    until(lambda: clerk.has_finished_job)
     assert clerk.take() == ([], None)
     assert not clerk.is_free
     session.is_open = True
     clerk.start(job)
-    until(lambda: clerk.has_done)
+    until(lambda: clerk.has_finished_job)
     answers, error = clerk.take()
     assert (answers, type(error)) == (["first"], MemoryError)
     assert rung == [True, True]
     clerk.close(5)
-    assert not clerk.has_done
+    assert not clerk.has_finished_job
     assert failed == []

@@ -205,7 +205,7 @@ def test_the_reconnect_delay_stays_short_after_thousands_of_attempts(settings): 
     for _ in range(5000):
         worker._connector.due_at, asked = 0.0, time.monotonic()
         with pytest.raises(Disconnected):
-            worker._connector.is_there()
+            worker._connector.ensure_connected()
         assert 0 < worker._connector.due_at - asked < 10
     worker._runs.close()
     worker._waker.close()

@@ -527,7 +527,7 @@ def test_progress_prints_few_lines_without_a_terminal():
 def test_drivers_import_and_declare_limits_only_when_needed():
     code = """
 from benchmarks.ours import bare, driver, flows, importing, posts
-from django_dhara import registry
+from django_dhara.tasks import registry
 registry.discover()
 assert not registry.limited
 from benchmarks.ours import limited

@@ -286,13 +286,6 @@ def test_a_multi_value_dict_shows_only_the_last_value_of_each_key():
     assert (dict(values.items()), dict(values.lists())) == ({"a": 2}, {"a": [1, 2]})
 
 
-@relies_on("Python", "__setstate__ __setstate__=", "tasks/results.py")
-def test_a_frozen_dataclass_with_slots_is_pickled_as_a_list_of_its_fields():
-    """A result that version 1.0 has pickled is one field short."""
-    point = dataclasses.make_dataclass("Point", ["x", "y"], frozen=True, slots=True)
-    assert point(1, 2).__getstate__() == [1, 2]
-
-
 @relies_on("Python", "_get_running_loop _set_running_loop", "run/processes/child_main.py run/connections/isolation.py")
 def test_a_running_event_loop_can_be_hidden():
     """Django does not even close a connection on a thread on which a function has left an event loop running."""

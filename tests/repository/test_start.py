@@ -16,7 +16,6 @@ PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: The modules that a site with the admin and one task imports, by package. Add one only if every site needs it.
 AT_START = {
     "": "apps backend compat durations errors hooks humanize lazy results signals states",
-    "_moved": "classes members names tables",
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores defaults options project routes shards",
@@ -69,7 +68,7 @@ def test_no_package_that_is_imported_late_imports_its_own_modules():
         if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(f"django_dhara.{package}.")
     }
     late = {package for package in eager if not package.startswith(SINGLE_THREADED)}
-    assert late == {"_moved", "admin", "checks", "conf", "models", "tasks"}
+    assert late == {"admin", "checks", "conf", "models", "tasks"}
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from django.db import DatabaseError, connection, connections, transaction
 from django_dhara import Snooze, task
 from django_dhara.errors import LeaseLost
 from django_dhara.models import Task
+from django_dhara.run.stops import Stop
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
 from tests.app import leaky
@@ -282,7 +283,7 @@ def test_the_commit_of_a_lost_run_is_refused(commits, change):
 
 def test_a_run_marked_as_lost_cannot_save_a_checkpoint(db):
     def function(context):
-        context._run.lost = True
+        context._run.stop_reasons |= {Stop.LEASE_LOST}
         with transaction.atomic(), pytest.raises(LeaseLost):
             context.save_checkpoint("undone")
 

@@ -8,6 +8,7 @@ import pytest
 
 from django_dhara.run.processes import child_process
 from django_dhara.run.processes.child_gate import take_token
+from django_dhara.run.stops import Stop
 from django_dhara.states import HandedBack
 from tests.support.runs import a_run
 
@@ -61,21 +62,21 @@ def test_all_runs_are_returned_if_the_child_ends_before_it_starts_any(child, pro
 
 
 @pytest.mark.parametrize(
-    ("state", "error"),
-    [({}, "ChildDied"), ({"canceled": True}, "TaskCanceled"), ({"lost": True}, "TaskCanceled")],
+    ("reasons", "error"),
+    [(set(), "ChildDied"), ({Stop.CANCELED}, "TaskCanceled"), ({Stop.LEASE_LOST}, "TaskCanceled")],
 )
-def test_the_exit_of_a_child_is_a_crash_only_if_its_run_was_not_being_stopped(child, state, error):
-    assert child.perform(a_run(**state)).error.class_path.endswith(error)
+def test_the_exit_of_a_child_is_a_crash_only_if_its_run_was_not_being_stopped(child, reasons, error):
+    assert child.perform(a_run(stop_reasons=reasons)).error.class_path.endswith(error)
 
 
 def test_an_abandoned_run_whose_child_exits_is_interrupted(child):
-    assert child.perform(a_run(abandoned=True)).verb == "interrupt"
+    assert child.perform(a_run(stop_reasons={Stop.TIMED_OUT})).verb == "interrupt"
 
 
 @pytest.mark.parametrize(("followers", "is_sent"), [(0, True), (1, False)])
 def test_a_cancel_is_sent_at_once_unless_it_could_reach_the_next_run_of_the_batch(child, process, followers, is_sent):
     child._is_woken = Mock()  # the child wakes the worker before the batch's time is up
-    list(child.perform_batch([a_run(canceled=True), *[a_run() for _ in range(followers)]], Mock()))
+    list(child.perform_batch([a_run(stop_reasons={Stop.CANCELED}), *[a_run() for _ in range(followers)]], Mock()))
     assert ("state" in process.messages) == is_sent
 
 

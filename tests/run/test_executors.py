@@ -11,6 +11,7 @@ from django.test.utils import override_script_prefix
 from django.urls import get_script_prefix
 
 from django_dhara.run.processes.process_executor import EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS, ProcessExecutor
+from django_dhara.run.stops import Stop
 from django_dhara.run.threads import async_executor
 from django_dhara.run.threads.async_executor import BLOCKED_SECONDS, AsyncExecutor
 from django_dhara.run.threads.signal_thread import SignalThread
@@ -23,7 +24,7 @@ from tests.support.runs import a_run
 def processes(monkeypatch):
     """An executor for two children, which starts neither threads nor processes."""
     monkeypatch.setattr(ProcessExecutor, "_start_thread", Mock())
-    return ProcessExecutor(2, Mock(), None, ring=Mock(), fail=pytest.fail)
+    return ProcessExecutor(2, Mock(), None, wake=Mock(), fail=pytest.fail)
 
 
 def batch_size_after(processes, durations):
@@ -117,7 +118,7 @@ def test_only_a_prompt_start_lets_more_runs_wait(busy_loop, waited, slots):
 
 
 def test_suspects_wait_for_no_more_extra_children_than_their_limit(processes):
-    suspects, runs = Suspects(2, processes), [a_run() for _ in range(3)]
+    suspects, runs = Suspects(2, processes, Mock()), [a_run() for _ in range(3)]
     assert all(map(suspects.isolate, runs))
     assert (processes.extra_slots, suspects.take_stranded(), processes.take_back()) == (2, [], [])
     assert suspects.take_back() == runs[::-1]
@@ -139,7 +140,7 @@ def test_without_a_settings_module_there_are_no_children(monkeypatch):
 
 
 def test_a_batch_that_cannot_start_during_a_drain_is_handed_back(processes):
-    runs, child = [a_run(canceled=True, stopping=True), a_run(stopping=True)], Mock()
+    runs, child = [a_run(stop_reasons={Stop.CANCELED, Stop.DRAINING}), a_run(stop_reasons={Stop.DRAINING})], Mock()
     processes._serve_batch(child, runs)
     assert ([run.outcome.verb for run in runs], child.mock_calls) == (["hand back"] * 2, [])
 

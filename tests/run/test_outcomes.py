@@ -9,6 +9,7 @@ import pytest
 from django_dhara.errors import Retry, Snooze
 from django_dhara.retry import FALLBACK_DELAY
 from django_dhara.run.execution import outcome_for_exception
+from django_dhara.run.stops import Stop
 from django_dhara.tasks.options import MAX_DELAY
 from tests.support.runs import a_run
 
@@ -29,7 +30,7 @@ def test_a_requested_delay_is_capped_and_an_invalid_one_is_replaced(cls):
     [(CancelledError, True, "interrupt"), (CancelledError, False, "fail"), (ValueError, True, "fail")],
 )
 def test_a_run_counts_as_interrupted_only_if_the_worker_has_stopped_it(cls, abandoned, verb):
-    assert outcome_for_exception(a_run(abandoned=abandoned), cls()).verb == verb
+    assert outcome_for_exception(a_run(stop_reasons={Stop.TIMED_OUT} if abandoned else set()), cls()).verb == verb
 
 
 @pytest.mark.parametrize(("cls", "is_kept"), [(MemoryError, False), (ValueError, True)])

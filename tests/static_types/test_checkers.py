@@ -15,7 +15,6 @@ import venv
 from pathlib import Path
 
 import pytest
-
 from django_dhara.conf.defaults import RULES
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]

@@ -16,6 +16,7 @@ from django.test.utils import CaptureQueriesContext
 from django_dhara import cancel, revive, task
 from django_dhara.errors import Snooze
 from django_dhara.models import Step
+from django_dhara.run.stops import Stop
 from django_dhara.steps.running import each as each_module
 from django_dhara.testing import run_all
 from tests.app.models import Book, Novel, Parcel, Seat, Shelf
@@ -145,8 +146,8 @@ def test_the_step_stops_between_rows_and_continues_later(reason, atomic):
     def visit(book):
         note(str(book.pk))()
         if len(notes()) == 2:
-            run.canceled = reason == "cancel" and cancel(result) == "requested"
-            run.stopping = reason == "shutdown"
+            run.stop_reasons |= {Stop.CANCELED} if reason == "cancel" and cancel(result) == "requested" else set()
+            run.stop_reasons |= {Stop.DRAINING} if reason == "shutdown" else set()
             run.started -= 76 * (reason == "timeout")
 
     keys, batch_size = books(), 2 if reason == "timeout" else 500

@@ -32,6 +32,7 @@ from django_dhara.errors import (
     WaitTimeout,
 )
 from django_dhara.models import Link, Step
+from django_dhara.run.stops import Stop
 from django_dhara.steps.running.steps import Steps
 from django_dhara.testing import run_all, steps_of
 from tests.app.models import Book, Parcel
@@ -313,7 +314,7 @@ def test_a_cancellation_during_a_replayed_timeout_is_not_taken_for_the_timeout(e
     async def cancel_like_a_worker(run, function):
         while run.steps.failures._latest is None:  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.001)
-        run.canceled = True
+        run.stop_reasons |= {Stop.CANCELED}
         function.cancel()
 
     async def body(context):
@@ -543,7 +544,7 @@ def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
             context.receive("paid", timeout=0) if cause == "a wait" else effects.step(context, "card", 1)
         except (Declined, TaskFailed, WaitTimeout):
             effects.step(context, "wallet")
-            context._run.stopping = cause == "a stopping worker"
+            context._run.stop_reasons |= {Stop.DRAINING} if cause == "a stopping worker" else set()
             try:
                 effects.do("ask", cause == "other code", KeyError)()
             except KeyError:

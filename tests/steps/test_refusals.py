@@ -10,6 +10,7 @@ from django.db import OperationalError, transaction
 
 from django_dhara import cancel, revive, task
 from django_dhara.errors import Discard, SoftTimeout
+from django_dhara.run.stops import Stop
 from django_dhara.steps.running.step_methods import StepMethods
 from tests.app.models import Book
 from tests.app.tasks import add
@@ -42,7 +43,7 @@ METHODS = [
 def test_a_canceled_task_does_not_complete_and_skips_nothing_when_it_is_revived(is_noticed):
     def first():
         if run.claim.lease == 1:
-            run.canceled = cancel(result) == "requested"
+            run.stop_reasons |= {Stop.CANCELED} if cancel(result) == "requested" else set()
             assert not is_noticed
         return note("0")()
 
@@ -64,7 +65,7 @@ def test_a_canceled_task_does_not_complete_and_skips_nothing_when_it_is_revived(
 def test_a_canceled_run_stores_nothing_about_how_it_has_ended(reaction):
     def body(context):
         try:
-            run.canceled = cancel(result) == "requested"
+            run.stop_reasons |= {Stop.CANCELED} if cancel(result) == "requested" else set()
             return None if reaction == "returns" else fail()
         finally:
             context.sleep("cool down", 3600)

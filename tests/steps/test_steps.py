@@ -20,6 +20,7 @@ from django_dhara.errors import Discard, PayloadError, PayloadTooLarge, WaitTime
 from django_dhara.models import Step, Task
 from django_dhara.results import describe_failure
 from django_dhara.run.state import Run
+from django_dhara.run.stops import Stop
 from django_dhara.states import StepKind
 from django_dhara.steps.records import MAX_STEPS
 from django_dhara.steps.running import steps as steps_module
@@ -148,7 +149,7 @@ def test_only_failures_in_a_row_without_progress_make_a_task_dead():
 @pytest.mark.parametrize("reason", ["stopping", "timeout", "soft_timeout"])
 def test_a_task_continues_in_a_new_run_at_a_shutdown_and_near_its_timeout(reason):
     def first():
-        run.stopping = reason == "stopping"
+        run.stop_reasons |= {Stop.DRAINING} if reason == "stopping" else set()
         run.started -= 0 if run.stopping else 76
 
     options = {} if reason == "stopping" else {reason: 100}
@@ -186,7 +187,7 @@ def test_a_slow_replay_still_makes_progress():
 
 def test_a_canceled_task_starts_no_new_step_and_continues_when_it_is_revived():
     def first():
-        run.canceled = cancel(result) == "requested"
+        run.stop_reasons |= {Stop.CANCELED} if cancel(result) == "requested" else set()
 
     result = enqueue(lambda context: [context.step("first", first), context.step("second", note("second"))])
     run = claim()

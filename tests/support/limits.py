@@ -25,8 +25,8 @@ def end(claims, verb="complete"):
 def taken(most=100, *, execute=here, left_out=(), taker=None, terms=TERMS):
     """Claim what a worker with capacity for `most` tasks would claim now."""
     taker, claims = taker or LimitClaimer(QueueSelection("default"), 1), []
-    taker.look(execute)
+    taker.scan(execute)
     while len(claims) < most and taker.next_lane(left_out):
-        claims += taker.take(execute, terms, most - len(claims), left_out)
+        claims += taker.claim(execute, terms, most - len(claims), left_out)
     lifecycle.read_contents(execute, *claims)
     return claims

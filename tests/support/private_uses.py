@@ -80,8 +80,7 @@ _LEAVES = (ast.Name, ast.Constant, ast.expr_context, ast.arg, ast.alias)
 
 def find_uses(watched):
     """Return the set of all uses. `watched` has further names to look for, which do not look private."""
-    paths = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "_moved"]
-    modules = {path.relative_to(PACKAGE).as_posix(): parse(path.read_bytes()) for path in paths}
+    modules = {path.relative_to(PACKAGE).as_posix(): parse(path.read_bytes()) for path in PACKAGE.rglob("*.py")}
     defined = {name for nodes in modules.values() for name in _defined_names(nodes)}
     return {
         (file, name)

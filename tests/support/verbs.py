@@ -85,7 +85,7 @@ PLACES = {"change queue": {"queue": "mail"}, "change priority": {"priority": 7},
 
 def _one(verb, execute, task, **arguments):
     """Apply a bulk operation to one task, and return its result in the same form as `revive`."""
-    tally = getattr(lifecycle, verb)(execute, [task.id], wait=True, **arguments)
+    tally = getattr(transitions, verb)(execute, [task.id], wait=True, **arguments)
     return None if tally.missing else bool(tally.changed)
 
 
@@ -98,7 +98,10 @@ VERBS = {
     "renew": renew,
     "report": report,
     "run now": lambda execute, task: transitions.run_now(execute, task.id),
-    **{name: partial(_one, f"{name.replace(' ', '_')}_all", **place) for name, place in PLACES.items()},
+    **{
+        name: partial(_one, f"{name.replace('put off', 'snooze').replace(' ', '_')}_all", **place)
+        for name, place in PLACES.items()
+    },
     "delete": partial(_one, "delete_all"),
     "prune": prune,
 }
@@ -106,8 +109,8 @@ VERBS = {
 
 def _take(execute, task):
     taker = LimitClaimer(QueueSelection(task.backend), 1)
-    taker.look(execute)
-    return taker.take(execute, claim_one.ClaimSettings(OTHER_WORKER, 60), 1)
+    taker.scan(execute)
+    return taker.claim(execute, claim_one.ClaimSettings(OTHER_WORKER, 60), 1)
 
 
 def _give_up(execute, task):

@@ -39,9 +39,7 @@ from django_dhara.results import TaskResult
 from django_dhara.run import announcements
 from django_dhara.states import Completed, State
 from django_dhara.tasks import Task
-from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.testing import run_all, run_one
-from django_dhara.unique import Unique
 from django_dhara.worker import Worker
 from tests.support.django_tasks import django_task
 from tests.support.rows import WORKER, a_task, ago, an_ending
@@ -882,10 +880,7 @@ def test_tasks_and_results_can_be_pickled(db):
         again = pickle.loads(pickle.dumps(each))
         assert again == each
         assert type(again) is Task
-        assert all(
-            getattr(again, f.name) == getattr(each, f.name) for f in dataclasses.fields(Task) if f.name != "_named"
-        )
-        assert b"_named" not in pickle.dumps(each)  # version 1.0 could not load it
+        assert all(getattr(again, f.name) == getattr(each, f.name) for f in dataclasses.fields(Task))
     result = fail.enqueue("x")
     run_all(include_scheduled=True)
     result.refresh()
@@ -897,15 +892,6 @@ def test_tasks_and_results_can_be_pickled(db):
 def test_the_results_of_a_bulk_enqueue_are_pickled_as_a_list(db):
     results = enqueue_many([add.bind(1, 2), add.bind(3, 4)])
     assert pickle.loads(pickle.dumps(results)) == list(results)
-
-
-@pytest.mark.parametrize(
-    ("cls", "module"),
-    [(TaskResult, b"django_dhara.results"), (Unique, b"django_dhara.unique"), (Recurrence, b"django_dhara.recurrence")],
-)
-def test_a_pickle_names_a_module_that_the_previous_release_has(cls, module):
-    assert pickle.dumps(cls, protocol=0).startswith(b"c%s\n" % module)
-    assert pickle.loads(pickle.dumps(cls)) is cls
 
 
 def test_arguments_that_json_cannot_hold_are_refused_before_any_sql(db, django_assert_num_queries):

@@ -298,7 +298,7 @@ def test_a_soft_timeout_stops_the_tasks_of_a_group():
 
     async def left_over():
         with pytest.raises(SoftTimeout):
-            await interrupts.acall(0.01, wait())
+            await interrupts.acall_with_soft_timeout(0.01, wait())
         return len(asyncio.all_tasks()) - 1
 
     assert asyncio.run(left_over()) == 0

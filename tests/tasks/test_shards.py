@@ -357,7 +357,7 @@ def test_an_event_and_its_subscribers_share_a_shard(each_backend, subscriptions)
         dhara.publish("signed.up")
 
 
-@pytest.mark.filterwarnings("ignore::django_dhara.enqueue.general.AliasWarning")
+@pytest.mark.filterwarnings("ignore::django_dhara.enqueue.AliasWarning")
 def test_the_sharded_subscribers_of_a_topic_in_one_shard_are_routed(subscriptions):
     topic = dhara.Topic("signed.up", keep=60, backend="home")
     for tenant in ("us:a", "eu:a", None):

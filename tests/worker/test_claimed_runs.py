@@ -11,7 +11,7 @@ import pytest
 from django_dhara import task
 from django_dhara.compat import task_backends
 from django_dhara.errors import LeaseLost, TaskTimeout
-from django_dhara.run import interrupts
+from django_dhara.run import cutoff
 from django_dhara.run.processes import process_executor
 from django_dhara.run.threads.signal_thread import SignalThread
 from django_dhara.states import HandedBack
@@ -32,8 +32,8 @@ def runs(request):
     options = replace(backend.settings, lease_seconds=600.0, **getattr(request, "param", {}))
     with closing(Waker()) as waker:
         waker.handles_signals = True
-        reports = Reports(waker.ring)
-        with closing(ClaimedRuns(WORKER, backend, options, reports, alarm=waker, fail=pytest.fail)) as runs:
+        reports = Reports(waker.wake)
+        with closing(ClaimedRuns(WORKER, backend, options, reports, waker=waker, fail=pytest.fail)) as runs:
             yield runs
             gather_all(runs)  # otherwise, its threads would go on running tasks during the next tests
 
@@ -47,14 +47,14 @@ def take(runs, execute):
 
 def gather_all(runs):
     """Wait for all runs to end, and treat their functions as fast even if the machine was busy."""
-    until(lambda: runs.gather() or not runs.is_busy)
+    until(lambda: runs.collect_ended_runs() or not runs.is_busy)
     runs.dispatcher._prefetch._mean_seconds = 0.0
 
 
 def test_large_arguments_reduce_the_prefetch(runs, take):
     take(1, payload='{"args": [1, 2], "kwargs": {}}'.ljust(1_000_000))
     gather_all(runs)
-    assert runs.demand(None).limit == runs.slots + 32
+    assert runs.demand(None).limit == runs.dispatcher.slots + 32
 
 
 def test_after_running_out_of_work_a_worker_prefetches_nothing_until_a_run_has_ended_for_each_slot(runs):
@@ -88,7 +88,7 @@ def test_worker_full_of_fast_functions_claims_no_async_tasks_until_they_stall(ru
 def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
     """Without a prefetch no task waits, so the worker could not notice that its functions have stalled."""
     gather_all(runs)
-    take(runs.slots)
+    take(runs.dispatcher.slots)
     assert runs.demand(None).limit > 0
 
 
@@ -125,7 +125,7 @@ def outstay(*args, **kwargs):
     steps["started"].set()
     steps["go"].wait(TIMEOUT)
     try:
-        interrupts.raise_if_superseded()
+        cutoff.raise_if_cut_off()
         steps["query"] = "ran"
     except (LeaseLost, TaskTimeout):
         steps["query"] = "was stopped"
@@ -152,7 +152,7 @@ def occupy_thread(runs, take):
     steps.update(started=Event(), go=Event())
     yield start
     steps["go"].set()
-    until(lambda: runs.gather() or not runs.abandoned)
+    until(lambda: runs.collect_ended_runs() or not runs.abandoned)
 
 
 @pytest.mark.parametrize("runs", [{"concurrency": 1}], indirect=True)

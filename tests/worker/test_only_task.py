@@ -70,7 +70,6 @@ class IdleWorker:
         self._intake = claim_timing.ClaimCoordinator(
             WORKER, ALL, task_backends["default"].settings, self.runs, self._listener, Mock()
         )
-        self._intake.check_tables(here)
 
     def claims(self):
         """Claim once. Return the id of the first claimed task, and whether the worker tried to claim by id."""

@@ -9,6 +9,7 @@ import pytest
 
 from django_dhara.compat import task_backends
 from django_dhara.errors import LeaseLost
+from django_dhara.run.stops import Stop
 from django_dhara.worker.control.waker import Waker
 from django_dhara.worker.runs import ClaimedRuns
 from django_dhara.worker.settle.reports import Reports
@@ -25,9 +26,9 @@ def ended(execute):
     task = a_task(function="tests.app.tasks.report_progress", payload={"args": [0.5], "kwargs": {}})
     with closing(Waker()) as waker:
         reports = Reports(waker.wake)
-        with closing(ClaimedRuns(WORKER, backend, backend.settings, reports, alarm=waker, fail=pytest.fail)) as runs:
+        with closing(ClaimedRuns(WORKER, backend, backend.settings, reports, waker=waker, fail=pytest.fail)) as runs:
             runs.take(claim(execute, task, WORKER), inf)
-            until(lambda: runs.gather() or runs.endings)
+            until(lambda: runs.collect_ended_runs() or runs.endings)
             [run] = runs.endings
             yield task, run, reports, Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings)
 
@@ -67,7 +68,7 @@ def test_a_checkpoint_waits_for_a_locked_row_unless_the_lease_is_lost(ended, exe
         saving = threads.submit(reports.checkpoint, run, "7")
         try:
             until(lambda: reports.is_urgent)
-            run.lost = is_lost
+            run.stop_reasons |= {Stop.LEASE_LOST} if is_lost else set()
             reports.write(execute)
             assert reports.is_urgent != is_lost
             other.end()

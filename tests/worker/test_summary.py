@@ -23,7 +23,7 @@ def test_a_summary_counts_the_runs_since_the_previous_one_and_is_not_logged_with
     backend, reports = task_backends["default"], Reports(Mock())
     with (
         closing(Waker()) as waker,
-        closing(ClaimedRuns(WORKER, backend, backend.settings, reports, alarm=waker, fail=pytest.fail)) as runs,
+        closing(ClaimedRuns(WORKER, backend, backend.settings, reports, waker=waker, fail=pytest.fail)) as runs,
     ):
         settler = Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings)
         summary = Summary(type(backend), "w", Mock(), settler.count, Mock())
@@ -31,7 +31,7 @@ def test_a_summary_counts_the_runs_since_the_previous_one_and_is_not_logged_with
             for number in numbers:
                 task = a_task(payload={"args": [1, number], "kwargs": {}}, run_at=ago(3600))  # ahead of the retry
                 runs.take(claim(execute, task, WORKER), inf)
-                until(lambda: runs.gather() or runs.endings)
+                until(lambda: runs.collect_ended_runs() or runs.endings)
                 until(lambda: settler.settle(execute, at_once=True) or not runs.endings)
             summary.log_summary()
     assert [message for message in caplog.messages if message.startswith("Worker w settled")] == [
@@ -50,6 +50,6 @@ def test_a_hand_back_is_counted_only_if_it_ends_the_task(execute, is_canceled):
         settler = Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings)
         runs.take(claim(execute, a_task(function="tests.app.tasks.not_deployed_yet"), WORKER), inf)
         Task.objects.update(cancel_requested_at=ago(0) if is_canceled else None)
-        until(lambda: runs.gather() or runs.endings)
+        until(lambda: runs.collect_ended_runs() or runs.endings)
         until(lambda: settler.settle(execute, at_once=True) or not runs.endings)
     assert (Task.objects.get().state, settler.count()) == ("CANCELED" if is_canceled else "PENDING", (is_canceled, 0))

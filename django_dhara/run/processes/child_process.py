@@ -65,8 +65,6 @@ claim_values = attrgetter(*[field.name for field in fields(Claim)])
 class ChildError(Exception):
     """Stands in for an exception raised by a function in a child process. The message is the original traceback."""
 
-    __module__ = "django_dhara.run.child_process"  # error trackers group and filter by this released path
-
 
 class Process(Protocol):
     """A `subprocess.Popen`, or a fork of the preloaded process."""
