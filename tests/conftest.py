@@ -22,7 +22,7 @@ from django_dhara.run.connections import isolation
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
-pytest.register_assert_rewrite("tests.support", "tests.defaults.rows")
+pytest.register_assert_rewrite("tests.support", "tests.agreement.cases")
 pytest_plugins = ["tests.support.diagnosis", "tests.support.skips", "tests.support.tiers"]
 
 from tests.support import processes  # noqa: E402

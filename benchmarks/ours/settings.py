@@ -1,6 +1,7 @@
 """Django settings for django_dhara's runs: only what the documentation recommends."""
 
 import os
+from importlib import import_module
 
 import django
 
@@ -18,10 +19,8 @@ if harness.WORKLOAD != "W28":
     ROOT_URLCONF = "benchmarks.ours.urls"
 ALLOWED_HOSTS = ["127.0.0.1"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
-if not __version__.startswith(("0.", "1.0")):  # earlier commits would refuse it
-    from django_dhara.conf.defaults import VERSIONS
-
-    DHARA = {"DEFAULTS": VERSIONS[-1]}  # the newest that this commit knows
+if __version__.startswith(("1.1.", "1.2.")):  # only these versions need it, and 1.0 would refuse it
+    DHARA = {"DEFAULTS": import_module("django_dhara.conf.defaults").VERSIONS[-1]}
 # Not in OPTIONS, where earlier commits would refuse it.
 os.environ.setdefault("DHARA_PREPARED_ENQUEUES", "1")
 LOGGING = {

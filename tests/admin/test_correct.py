@@ -42,7 +42,7 @@ def client():
 
 def dead_task(call):
     result = call.task.enqueue(*call.args, **call.kwargs)
-    run_all()
+    run_all(raise_errors=False)
     return Task.objects.get(pk=result.id, state=State.DEAD)
 
 
@@ -60,7 +60,7 @@ def submit(client, action, row, **arguments):
 def order():
     result = fulfill.using(idempotency_key="26").enqueue(26, "DLH")
     send(result, "paid", "yes")
-    run_all()
+    run_all(raise_errors=False)
     return Task.objects.get(state=State.DEAD)
 
 
@@ -84,7 +84,7 @@ def test_the_unchanged_form_lets_a_task_go_past_a_stored_step(client):
     dead = dead_task(check_out.bind("card", "DLH"))
     for changes, state in ({"method": "wallet", "carrier": "DHL"}, State.DEAD), ({}, State.COMPLETED):
         submit(client, "correct", dead, **changes)
-        run_all()
+        run_all(raise_errors=False)
         assert fresh(dead).state == state
 
 
@@ -104,7 +104,7 @@ def test_the_form_warns_of_a_stored_failure(client, order):
 def test_a_stale_form_does_not_undo_another_correction(client, order):
     stale = fill(client, button("correct", order), order_id="27")
     submit(client, "correct", order, carrier="UPS")
-    run_all()
+    run_all(raise_errors=False)
     assert "retried in the meantime" in messages(client.post(button("correct", order), stale, follow=True))[0]
     assert fresh(order).payload["args"] == [26, "UPS"]
 
@@ -237,7 +237,7 @@ def test_each_way_to_run_a_resolved_task_again_warns_first(client, resolved, act
 @pytest.mark.parametrize("state", State)
 def test_each_way_to_run_a_task_again_warns_if_its_copy_or_original_does_the_work(client, state, is_original):
     copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
-    run_all()
+    run_all(raise_errors=False)
     task, other = (original, copy) if is_original else (copy, original)
     like = a_task(state)
     columns = {name: getattr(like, name) for name in ("state", "worker_id", "lease_until", "line", "awaits")}
@@ -267,7 +267,7 @@ def test_a_retry_of_a_called_task_warns_once_its_caller_was_copied(client):
 @pytest.mark.parametrize("with_caller", [False, True])
 def test_a_retry_warns_if_it_includes_the_called_tasks_of_an_original_and_of_its_copy(client, with_caller):
     copy_of(caller := dead_task(orders.bind()))
-    run_all()
+    run_all(raise_errors=False)
     first, second = Task.objects.filter(function=pay.module_path).order_by("id")
     selection = {"action": "retry", "_selected_action": [(caller if with_caller else first).pk, second.pk]}
     assert "a second time" in shown(client.post(LIST, selection))
@@ -296,7 +296,7 @@ def open_form(client, way, row):
 @pytest.mark.parametrize("way", ["retry", "copy", "edit", "correct"])
 def test_a_form_that_gave_no_warning_is_refused_if_the_work_has_been_started_since(client, way):
     copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
-    run_all()
+    run_all(raise_errors=False)
     request = open_form(client, way, copy)
     revive(original.pk)
     assert "Someone else has retried or copied" in shown(client.post(*request))
@@ -335,7 +335,7 @@ def test_of_two_retries_of_the_same_work_at_the_same_moment_the_second_is_refuse
 
 def test_a_retry_of_a_task_together_with_its_copy_warns(client):
     copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
-    run_all()
+    run_all(raise_errors=False)
     assert "a second time" in shown(client.post(LIST, {"action": "retry", "_selected_action": [original.pk, copy.pk]}))
 
 
@@ -343,7 +343,7 @@ def test_a_retry_does_not_warn_of_an_original_that_had_completed_before_it_was_r
     original = pay.enqueue(Decimal(1))
     run_all()
     copy = submit(client, "edit", Task.objects.get(pk=original.id), currency="EUD").context["original"]
-    run_all()
+    run_all(raise_errors=False)
     assert fresh(copy).state == State.DEAD
     assert "a second time" not in shown(client.get(button("correct", copy)))
 
@@ -352,7 +352,7 @@ def test_the_form_says_what_it_would_accept(client):
     dead = dead_task(check_out.bind("card", "DLH"))
     assert "you accept this" not in shown(client.get(button("correct", dead)))
     submit(client, "correct", dead, method="wallet")
-    run_all()
+    run_all(raise_errors=False)
     assert "has undone them: 'card'. If you submit this form without" in shown(client.get(button("correct", dead)))
 
 
@@ -366,7 +366,7 @@ def test_an_unchanged_form_accepts_even_if_a_parameter_has_its_default(client):
     dead = dead_task(pays_with.bind("card"))
     for arguments, state in (({"method": "wallet"}, State.DEAD), ({}, State.COMPLETED)):
         submit(client, "correct", dead, **arguments)
-        run_all()
+        run_all(raise_errors=False)
         assert fresh(dead).state == state
 
 
@@ -517,7 +517,7 @@ def waver(context):
     return 1 / (context.lease - 1)
 
 
-def test_another_path_is_accepted_even_for_a_function_without_parameters(strict_replays, client):
+def test_another_path_is_accepted_even_for_a_function_without_parameters(client):
     row = dead_task(waver.bind())
     assert button("correct", row) in client.get(page_of(row)).text
     assert "you accept this" in client.get(button("correct", row)).text

@@ -14,7 +14,7 @@ from tests.support.admin import LIST, a_client, messages, shown
 from tests.support.api import Api, a_secret, problem
 from tests.support.flows import claim, end
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("new_defaults", "commits")]
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits")]
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_a_search_warns_that_parts_are_included(operator, job):
     assert "canceled together with its subtasks" in shown(page)
 
 
-def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator, settings):
+def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator):
     def buttons():
         page = operator.get(f"{address}/change/").text
         return [verb for verb in ("cancel", "retry") if f'action="{address}/{verb}/"' in page]
@@ -84,8 +84,6 @@ def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator, sett
         "Canceled its unfinished subtasks.",
         "Retried its canceled subtasks.",
     ]
-    settings.DHARA = {"DEFAULTS": "1.1"}
-    assert buttons() == []
 
 
 def test_a_retry_says_that_the_job_is_still_stopping(operator, job):

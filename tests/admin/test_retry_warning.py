@@ -48,7 +48,7 @@ def refunded(db):
     """A dead task, and its handler, which has run."""
     charged = charge.enqueue()
     handler = refund.using(after=charged, when="dead").enqueue()
-    run_all()
+    run_all(raise_errors=False)
     return charged, handler
 
 
@@ -95,7 +95,7 @@ def test_a_retry_without_a_handler_takes_one_click(support):
     echo.using(after=charged).enqueue()
     echo.using(after=[charged, echo.using(run_after=600).enqueue()], when="ended").enqueue()
     close_batch.using(after=charged, when="ended").enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert support.post(f"{LIST}{charged.id}/retry/").status_code == 302
     assert state(charged) == "PENDING"
 
@@ -103,7 +103,7 @@ def test_a_retry_without_a_handler_takes_one_click(support):
 @pytest.mark.parametrize("way", WAYS)
 def test_a_retry_warns_if_the_closing_task_has_run_without_the_part(support, way):
     batch([grow.bind(1, "charge"), *[echo.bind()] * 11], then=refund.bind(), when="ended")
-    run_all()
+    run_all(raise_errors=False)
     page = shown(support.post(*WAYS[way](dead := Task.objects.get(state="DEAD").id)))
     assert "The flow has already gone on without this work." in page
     assert "refund(): has run" in page
@@ -115,7 +115,7 @@ def test_a_handler_counts_from_the_death_of_the_task_until_it_is_canceled(suppor
     charged = charge.enqueue()
     handler = refund.using(after=charged, when="dead").enqueue()
     assert found(charged) == []
-    run_one(queues=["default"])
+    run_one(queues=["default"], raise_errors=False)
     assert "refund(): is about to run" in shown(support.post(f"{LIST}{charged.id}/retry/"))
     Task.objects.filter(id=handler.id).update(state="HELD", awaits="dead", metadata=None)
     assert found(charged) == [handler.id]
@@ -130,14 +130,14 @@ def test_a_handler_that_the_previous_version_has_released_is_found(refunded):
 
 def test_the_handler_of_a_batch_or_a_step_counts_for_its_members(db):
     handler = batch([grow.bind(1, "charge"), *[echo.bind()] * 11], then=refund.bind(), when="dead")
-    run_all()
+    run_all(raise_errors=False)
     dead = Task.objects.get(state="DEAD")
     assert [str(each.id) for each in handlers.failure_handlers("default", [dead.id]).tasks] == [handler.id]
 
 
 def test_the_handler_of_the_original_counts_for_its_copy(refunded):
     [copy] = change("copy", [UUID(refunded[0].id)], database="default").copies.values()
-    run_all()
+    run_all(raise_errors=False)
     assert [str(each.id) for each in handlers.failure_handlers("default", [copy]).tasks] == [refunded[1].id]
 
 
@@ -146,7 +146,7 @@ def test_a_follower_counts_unless_it_also_follows_success(db, monkeypatch, when,
     monkeypatch.setattr(registry, "followers", {})
     on(charge, when)(refund)
     charged = charge.enqueue()
-    assert len(run_all()) == 2
+    assert len(run_all(raise_errors=False)) == 2
     assert len(found(charged)) == count
 
 
@@ -154,16 +154,16 @@ def test_a_follower_counts_unless_it_also_follows_success(db, monkeypatch, when,
 def test_a_durable_task_counts_once_it_has_gone_on_after_a_failed_call(db, then):
     caller = charge_or_refund.enqueue(then)
     run_one()
-    charged = run_one()
+    charged = run_one(raise_errors=False)
     assert (charged.state, found(charged)) == ("DEAD", [])
-    run_one()
+    run_one(raise_errors=False)
     assert found(charged) == ([] if then == "die" else [caller.id])
 
 
 def test_an_incomplete_check_is_reported(support, refunded, monkeypatch):
     monkeypatch.setattr(handlers, "MAX_CHECKED", 1)
     charge.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     page = support.post(f"{LIST}?q=state:dead", {"action": "retry", "select_across": "1"})
     assert "too many tasks to check all of them" in shown(page)
 

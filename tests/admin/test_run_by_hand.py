@@ -232,7 +232,7 @@ def test_internal_tasks_followers_and_other_paths_are_not_offered(client, monkey
 def test_a_dead_task_is_corrected_and_run_again(client):
     options = {"queue_name": "slow", "priority": 3, "timeout": 9, "keep": 60, "metadata": {"tenant": "a"}}
     original = ship.using(idempotency_key="26", **options).enqueue(26, "DLH")
-    run_all()
+    run_all(raise_errors=False)
     row = new_task(submit(client, edit_of(original), carrier="DHL"))
     assert (row.payload, str(row.parent_id)) == ({"args": [26, "DHL"], "kwargs": {}}, original.id)
     dead = Task.objects.get(pk=original.id)

@@ -33,7 +33,7 @@ REDACT = {"REDACT": "tests.app.corrected.hide_card"}
 @pytest.fixture
 def dead(db):
     result = pay.using(idempotency_key="1").enqueue(Decimal(1), currency="EUD", card={"number": "4111", "zip": "1"})
-    run_all()
+    run_all(raise_errors=False)
     return result
 
 
@@ -47,7 +47,7 @@ def test_values_are_converted_and_the_task_shows_the_correction(api, dead):
     problem(correct(api, dead, price=1), 400, "arguments")
     assert correct(api, dead, before["finished_at"], amount="2.50").json()["answer"] == "retried"
     problem(correct(api, dead, currency="EUR"), 409)
-    run_all()
+    run_all(raise_errors=False)
     problem(correct(api, dead, before["finished_at"], currency="EUR"), 409)
     assert correct(api, dead, currency="EUR").status_code == 200
     run_all()
@@ -153,7 +153,7 @@ def test_fields_that_are_left_out_are_not_reset_to_their_defaults(api, db, argum
 
 def test_a_retry_from_a_step_warns_of_the_steps_that_have_followed_it(api, db):
     result = rent.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     [warning] = api("POST", f"/tasks/{result.id}/retry-from", {"name": "divide"}).json()["warnings"]
     assert "followed by 1 of the task's steps" in warning
     run_all()  # it fails again, so the step that has followed is now older than the failure
@@ -176,7 +176,7 @@ def test_a_class_does_not_convert_an_unchanged_field_a_second_time(api, db):
 
 def test_a_stored_failure_is_forgotten_in_the_same_request(api, db):
     result = rent.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     address, body = f"/tasks/{result.id}/correct", {"arguments": {"days": 10}}
     assert "'divide'" in problem(api("POST", address, body | {"from_step": "release"}), 400, "from_step")["detail"]
     [warning] = api("POST", address, body | {"from_step": "divide"}).json()["warnings"]
@@ -272,7 +272,7 @@ def test_a_correction_keeps_time_zones_and_which_fields_were_set(api, db):
 
 def test_an_edited_copy_is_not_called_a_failure_handler(api, db):
     result = rent.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     Task.objects.filter(pk=rent.enqueue(1).id).update(parent_id=result.id, idempotency_key=f"{BY_HAND}1")
     assert api("POST", f"/tasks/{result.id}/retry").json()["warnings"][0].startswith("The copy tests.")
 
@@ -285,7 +285,7 @@ def rent_or_refund(context):
 
 
 def test_a_caller_that_was_started_by_hand_is_not_called_a_copy(api, db):
-    rent_or_refund.using(idempotency_key=f"{BY_HAND}1").enqueue(), run_all()
+    rent_or_refund.using(idempotency_key=f"{BY_HAND}1").enqueue(), run_all(raise_errors=False)
     [warning] = api("POST", f"/tasks/{Task.objects.get(state=State.DEAD).id}/retry").json()["warnings"]
     assert warning.startswith("The failure handler")
 

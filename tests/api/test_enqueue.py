@@ -29,7 +29,7 @@ def test_a_new_task_is_answered_with_201_its_row_and_its_address(api):
     answer, [row] = response.json(), Task.objects.all()
     assert response["Location"] == f"/dhara/api/v1/tasks/{row.id}"
     assert (answer["id"], answer["type"], answer["status"]) == (str(row.id), ADD, "PENDING")
-    assert (row.function, row.queue, row.priority, row.max_attempts) == (ADD, "mail", 7, 5)
+    assert (row.function, row.queue, row.priority, row.max_attempts) == (ADD, "mail", 7, 20)
     assert row.payload == answer["payload"] == {"args": [], "kwargs": {"a": 1, "b": 5}}
     assert answer["duplicate"] is False
 

@@ -24,7 +24,7 @@ def test_a_task_waits_for_another_and_the_flow_is_changed_as_a_whole(api):
     new = api.post("/tasks", {**ECHO, "after": [first.id], "expires": 600}).json()
     assert (new["status"], new["when"]) == ("HELD", "succeeded")
     assert (datetime.fromisoformat(new["expires_at"]) - datetime.fromisoformat(new["enqueued_at"])).seconds == 600
-    run_all()
+    run_all(raise_errors=False)
     assert api.get(f"/tasks/{new['id']}").json()["waits_for"] == "0 of 1 done, tests.app.steps.charge is dead"
     assert [each["id"] for each in api.get("/tasks?status=HELD").json()["tasks"]] == [new["id"]]
     assert api.get("/queues").json()["queues"][0]["awaiting"] == api.get("/stats").json()["now"]["awaiting"] == 1

@@ -105,7 +105,7 @@ def gives_up(context):
 
 def test_steps_and_reasons_quote_only_tasks_that_the_token_can_see(api):
     caller, limited = gives_up.enqueue(), Api(a_secret(queues=["default"]))
-    run_all()
+    run_all(raise_errors=False)
     for address in (f"/tasks/{caller.id}", f"/tasks/{caller.id}/steps", "/tasks"):
         assert ["of Ann declined" in each.get(address).content.decode() for each in (api, limited)] == [True, False]
 
@@ -113,7 +113,7 @@ def test_steps_and_reasons_quote_only_tasks_that_the_token_can_see(api):
 @pytest.mark.parametrize("queue", ["default", "other"])
 def test_a_callers_error_and_log_quote_only_tasks_that_the_token_can_see(api, queue):
     caller = calls_into.enqueue(queue)
-    run_all()
+    run_all(raise_errors=False)
     called, limited = Task.objects.get(function=declines.module_path), Api(a_secret(queues=["default"]))
     a_log(caller, Attempt.objects.get(task_id=caller.id).traceback)
     for address in (f"/tasks/{caller.id}", f"/tasks/{caller.id}/logs"):

@@ -1,4 +1,4 @@
-"""Requests that opt in have their arguments converted to the annotated types."""
+"""The arguments of a request are converted to the annotated types, unless it opts out."""
 
 from datetime import date, timedelta
 from decimal import Decimal
@@ -36,14 +36,14 @@ def log(day: str):
 
 
 def a_call(function=ship, **fields):
-    return {"type": function.module_path, "payload": {"day": "2026-5-1"}, "typed": True} | fields
+    return {"type": function.module_path, "payload": {"day": "2026-5-1"}} | fields
 
 
-def test_only_a_request_that_opts_in_is_converted(api):
+def test_a_request_is_converted_unless_it_opts_out(api):
     parcel = Parcel.objects.create(owner="Ada")
     arguments = {"day": "2026-5-1", "parcel": str(parcel.pk), "lines": [{"price": 9.9}]}
     typed = api.post("/tasks", a_call(payload=arguments)).json()
-    plain = api.post("/tasks", {"type": ship.module_path, "payload": {"day": "2026-5-1"}}).json()
+    plain = api.post("/tasks", a_call(typed=False)).json()
     stored = arguments | {"day": "2026-05-01", "lines": [{"price": "9.9", "sizes": []}]}
     assert typed["payload"] == api.get(f"/tasks/{typed['id']}").json()["payload"] == {"args": [], "kwargs": stored}
     run_all()
@@ -104,7 +104,7 @@ def scheduled_arguments():
 
 
 def test_a_schedule_stays_typed_until_a_request_says_otherwise(api):
-    assert put(api, payload={"day": "2026-05-01"}).json()["typed"] is False
+    assert put(api, payload={"day": "2026-05-01"}, typed=False).json()["typed"] is False
     assert put(api, payload={"day": "2026-05-01"}, typed=True).json()["typed"] is True
     assert scheduled_arguments() == {"day": DAY}
     put(api, payload={"day": "2026-05-02"})
@@ -156,7 +156,7 @@ def test_an_error_does_not_quote_arguments_that_are_kept(api):
     assert "do not match" in problem(put(api, payload=None), 400, "payload")["detail"]
 
 
-def test_with_the_new_defaults_schedules_and_events_are_converted_too(api, new_defaults, monkeypatch):
+def test_schedules_and_events_are_converted_too(api, monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})
     on("dated")(ship)
     arguments = {"payload": {"day": "2026-5-1"}}
@@ -169,7 +169,7 @@ def test_with_the_new_defaults_schedules_and_events_are_converted_too(api, new_d
 
 
 @pytest.mark.parametrize("day", ["2026-5-1", "soon"])
-def test_with_the_new_defaults_an_unchanged_payload_stays_untyped(api, new_defaults, day):
+def test_an_unchanged_payload_stays_untyped(api, day):
     shown = put(api, payload={"day": day}, typed=False).json()["payload"]
     assert put(api, payload=shown).status_code == 200
     assert scheduled_arguments() == {"day": day}

@@ -73,7 +73,7 @@ def test_a_correction_runs_a_failed_step_again(browse, picture, accessible):
 
 
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)
-def test_a_task_continues_with_the_new_code(strict_replays, browse, picture, size, scheme):
+def test_a_task_continues_with_the_new_code(browse, picture, size, scheme):
     result = enqueue(lambda context: context.receive("approval"))
     run_all(), deploy(result, lambda context: [context.step("audit", bool), context.receive("approval")][1])
     send(result, "approval", "yes"), run_all()

@@ -10,7 +10,6 @@ import random
 import sys
 
 from tests.chaos import document, report
-from tests.chaos.plan import DEFAULTS
 from tests.chaos.profiles import PROFILES
 from tests.chaos.run import NotInstalled, run
 
@@ -33,7 +32,6 @@ def main():
                 minutes=given.minutes,
                 plant=given.plant,
                 keep=given.keep,
-                defaults=given.defaults,
             )
         except NotInstalled as error:
             print(f"{error}: not run", file=sys.stderr)
@@ -55,7 +53,6 @@ def _arguments():
     parser.add_argument("--minutes", type=float, default=2.0, help="of load with faults, for each profile")
     parser.add_argument("--seed", type=int, help="default: a new one, which is printed first")
     parser.add_argument("--plant", default="", help="a bug of tests/chaos/app/plants.py")
-    parser.add_argument("--defaults", default=DEFAULTS, choices=["1.0", "1.1", "1.2"], help="default: %(default)s")
     parser.add_argument("--json", action="store_true", help="print figures for programs")
     parser.add_argument("--keep", metavar="FOLDER", help="keep histories and logs here")
     parser.add_argument("--record", action="store_true", help="add the figures to tests/chaos/README.md")

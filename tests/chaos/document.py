@@ -6,7 +6,6 @@ is emptied before the runs for a release are recorded. If one fails, fix its cau
 
 import json
 import re
-from collections import defaultdict
 from pathlib import Path
 
 from tests.chaos.checker.recovery import percentile
@@ -47,7 +46,7 @@ def load():
 
 def figures(runs):
     """The generated part of the page."""
-    blocks = (_summary, _defaults, _failures, _profiles, _targets, _recoveries, _memory, _drills, _losses)
+    blocks = (_summary, _failures, _profiles, _targets, _recoveries, _memory, _drills, _losses)
     return "\n\n".join(filter(None, (block(runs) for block in blocks)))
 
 
@@ -59,19 +58,6 @@ def _summary(runs):
     return (
         f"**{violations} violations** in {tasks:,} tasks, {len(runs)} runs, {minutes:,.0f} minutes under faults.\n"
         f"The runs were recorded {period}, on {' and '.join(dict.fromkeys(machines))}."
-    )
-
-
-def _defaults(runs):
-    """The profiles that ran with each set of defaults, newest first."""
-    profiles = defaultdict(set)
-    for run in runs:
-        profiles[run["defaults"]].add(run["profile"])
-    if len(profiles) == 1:
-        return f"All runs used the defaults of {min(profiles)}."
-    return "\n".join(
-        f"The defaults of {version} were used by {', '.join(sorted(names))}."
-        for version, names in sorted(profiles.items(), reverse=True)
     )
 
 

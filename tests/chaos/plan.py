@@ -5,9 +5,6 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-#: The defaults that the guarantees assume. A run has them unless it asks for others.
-DEFAULTS = "1.2"
-
 
 @dataclass(frozen=True)
 class Plan:
@@ -21,7 +18,6 @@ class Plan:
         calm: the number of seconds before the first poison tasks.
         smtp_port: the port of the run's mail server, in the mixed profile.
         has_two_shards: whether the mixed profile has a second database.
-        defaults: the value of `DHARA["DEFAULTS"]`.
     """
 
     profile: str
@@ -32,7 +28,6 @@ class Plan:
     calm: float = 0.0
     smtp_port: int = 0
     has_two_shards: bool = False
-    defaults: str = DEFAULTS
 
     @classmethod
     def here(cls):

@@ -6,7 +6,6 @@ def text(result):
     verdict, figures = result.verdict, result.verdict.figures
     lines = [
         f"{result.profile.name}: {verdict.word}  ({result.profile.title}; seed {result.seed}, {result.minutes:g} min)",
-        f"  defaults of {result.defaults}",
         f"  tasks {figures['tasks']}, runs {figures['starts']}, states {figures['states']}",
         f"  acknowledged {figures['acknowledged']}, rolled back {figures['rolled back']}, unclear {figures['unclear']}",
         f"  faults that hit: {', '.join(f'{code} {count}' for code, count in sorted(verdict.hits.items()))}",

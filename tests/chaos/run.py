@@ -14,7 +14,7 @@ from tests.chaos.checker import Verdict
 from tests.chaos.cluster.node import program
 from tests.chaos.cluster.stage import ClusterStage
 from tests.chaos.mixed.stage import MixedStage
-from tests.chaos.plan import DEFAULTS, Plan
+from tests.chaos.plan import Plan
 from tests.chaos.profiles import Profile
 from tests.chaos.stage import Stage
 
@@ -39,7 +39,6 @@ class Result:
     minutes: float
     verdict: Verdict
     folder: Path
-    defaults: str
     plant: str = ""
     #: The machine and the versions, in a line.
     on: str = ""
@@ -51,7 +50,6 @@ class Result:
             "title": self.profile.title,
             "seed": self.seed,
             "minutes": self.minutes,
-            "defaults": self.defaults,
             "plant": self.plant,
             "on": self.on,
             "verdict": verdict.word,
@@ -62,7 +60,7 @@ class Result:
         }
 
 
-def run(profile, *, seed, minutes, plant="", keep=None, defaults=DEFAULTS):
+def run(profile, *, seed, minutes, plant="", keep=None):
     """Run a profile and check it.
 
     Raises:
@@ -72,7 +70,6 @@ def run(profile, *, seed, minutes, plant="", keep=None, defaults=DEFAULTS):
         minutes: the duration of the load with faults, not counting healing and draining.
         plant: the name of a bug in `app/plants.py`.
         keep: a folder for the history and the logs. By default, they are kept only if the run does not pass.
-        defaults: the value of `DHARA["DEFAULTS"]`.
     """
     missing = [name for name in profile.requires if program(name) is None]
     if profile.disk and os.geteuid() != 0:
@@ -88,7 +85,7 @@ def run(profile, *, seed, minutes, plant="", keep=None, defaults=DEFAULTS):
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{profile.name}-{seed}-", dir=base))
     calm = minutes * 60 * CALM if profile.is_poisoned else 0.0
     kind = ClusterStage if profile.drill else MixedStage if profile.is_mixed else Stage
-    stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm, defaults=defaults), profile, minutes)
+    stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm), profile, minutes)
     with stage.built():
         stage.play(minutes * 60)
         on = _described(stage.server.value("SHOW server_version"))
@@ -98,7 +95,7 @@ def run(profile, *, seed, minutes, plant="", keep=None, defaults=DEFAULTS):
         verdict = stage.check(evidence, stage.floors)
     if verdict.word == "pass" and not keep:
         shutil.rmtree(folder, ignore_errors=True)
-    return Result(profile, seed, verdict.figures.get("minutes", minutes), verdict, folder, defaults, plant, on)
+    return Result(profile, seed, verdict.figures.get("minutes", minutes), verdict, folder, plant, on)
 
 
 @contextmanager

@@ -4,9 +4,7 @@ import os
 
 from example_project.settings import *  # noqa: F403
 from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
-from tests.chaos.plan import DEFAULTS, Plan
 
-DHARA = {"DEFAULTS": Plan.here().defaults if "CHAOS" in os.environ else DEFAULTS}  # `migrate` has no plan
 DEBUG = False
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.chaos.app"]
 DATABASES["default"].setdefault("OPTIONS", {})["application_name"] = f"chaos {os.environ.get('CHAOS_ROLE', 'tool')}"

@@ -244,7 +244,6 @@ class Stage:
             poison=self.profile.is_poisoned,
             few=2,  # of four
             throughput=15.0 if self.profile.recovers else None,
-            refuses_canceled_keys=self.plan.defaults != "1.0",
         )
 
 

@@ -35,12 +35,10 @@ def test_nothing_is_lost_and_nothing_happens_twice(profile):
     check(run(PROFILES[profile], seed=SEED, minutes=0.5))
 
 
-@pytest.mark.parametrize(
-    ("minutes", "defaults"), [pytest.param(0.2, "1.2", marks=pytest.mark.thorough), (0.2, "1.0"), (LONG_MINUTES, "1.2")]
-)
-def test_all_features_work_together(minutes, defaults):
+@pytest.mark.parametrize("minutes", [pytest.param(0.2, marks=pytest.mark.thorough), LONG_MINUTES])
+def test_all_features_work_together(minutes):
     """Only the longer run has a second shard, and workers on standby."""
-    check(run(PROFILES["M"], seed=SEED, minutes=minutes, defaults=defaults))
+    check(run(PROFILES["M"], seed=SEED, minutes=minutes))
 
 
 def check_is_found(bug, minutes):

@@ -210,28 +210,26 @@ KEY_STEPS = {
 
 
 @pytest.mark.parametrize(
-    ("steps", "is_on", "broken"),
+    ("steps", "broken"),
     [
-        ("cancel refuse", True, set()),
-        ("cancel refuse revive run", True, set()),
-        ("cancel revive refuse run", True, set()),  # the revival may not have committed yet
-        ("cancel revive run refuse", True, {"I9"}),
-        ("refuse cancel", True, {"I9"}),
-        ("run refuse", True, {"I9"}),
-        ("cancel refuse-other", True, {"I9"}),
-        ("cancel refuse", False, {"I9"}),
-        ("cancel call accept", True, {"I9"}),
-        ("cancel call accept revive run", True, {"I9"}),
-        ("cancel call accept", False, set()),
-        ("call cancel accept", True, set()),
-        ("cancel call revive accept run", True, set()),
+        ("cancel refuse", set()),
+        ("cancel refuse revive run", set()),
+        ("cancel revive refuse run", set()),  # the revival may not have committed yet
+        ("cancel revive run refuse", {"I9"}),
+        ("refuse cancel", {"I9"}),
+        ("run refuse", {"I9"}),
+        ("cancel refuse-other", {"I9"}),
+        ("cancel call accept", {"I9"}),
+        ("cancel call accept revive run", {"I9"}),
+        ("call cancel accept", set()),
+        ("cancel call revive accept run", set()),
     ],
 )
-def test_i9_requires_that_exactly_the_keys_of_canceled_tasks_are_refused(story, steps, is_on, broken):
+def test_i9_requires_that_exactly_the_keys_of_canceled_tasks_are_refused(story, steps, broken):
     story.enqueued(key="k", uid="k")
     for step in steps.split():
         KEY_STEPS[step](story)
-    assert story.broken(refuses_canceled_keys=is_on) == broken
+    assert story.broken() == broken
 
 
 def test_i10_detects_a_claim_of_a_canceled_task(story):

@@ -1,14 +1,10 @@
 """The rules and figures of the failover drills, on small histories."""
 
-import json
-
 import pytest
 
-from django_dhara.encoding.stored_options import with_rules
 from tests.chaos.cluster import verdict
 from tests.chaos.mixed import verdict as mixed
 from tests.chaos.mixed.audit import Version
-from tests.chaos.mixed.capabilities.defaults import tasks_of_every_origin_keep_the_same_rules
 from tests.chaos.mixed.capabilities.probes import probe
 from tests.chaos.mixed.catalog import path_of
 from tests.chaos.mixed.evidence import MixedEvidence
@@ -45,13 +41,6 @@ def test_every_worker_must_resume_in_time(seconds, found):
 def test_no_task_may_be_rescued(verb, count):
     e = MixedEvidence(versions=list(life("a", "RUNNING", "PENDING", verb=verb)))
     assert len(list(verdict.rescues(e))) == count
-
-
-@pytest.mark.parametrize(("function", "count"), [(path_of(probe), 0), ("shop.tasks.ship", 1)])
-def test_only_probes_may_lack_the_rules_of_the_other_tasks(function, count):
-    new = life("a", "PENDING", function="shop.tasks.ship", metadata=json.loads(with_rules(None, 7)))
-    e = MixedEvidence(versions=[*new, *life("b", "PENDING", function=function)])
-    assert len(list(tasks_of_every_origin_keep_the_same_rules(e))) == count
 
 
 def test_losses_are_what_only_the_processes_remember():

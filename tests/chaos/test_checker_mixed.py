@@ -21,8 +21,8 @@ from tests.chaos.mixed.capabilities import (
     checkpoints,
     commands,
     cutoffs,
-    defaults,
     durable,
+    endings,
     environments,
     events,
     expiry,
@@ -238,22 +238,15 @@ def a_worker_meets_a_deadlock(s, wrong):
     s.e.errors.append({"state_code": "40P01" if wrong else "57014", "application_name": "dhara worker", "message": ""})
 
 
-NEW_RULES = {"metadata": {"dhara.options": {"rules": 1}}}
-
-
-@breaks(defaults.tasks_of_every_origin_keep_the_same_rules)
-def a_task_loses_its_rules(s, wrong):
-    s.add("a", columns=NEW_RULES).change("a", **{"metadata": None} if wrong else {})
-
-
-@breaks(defaults.a_run_that_has_seen_its_cancellation_does_not_complete)
+@breaks(endings.a_run_that_has_seen_its_cancellation_does_not_complete)
 def half_of_the_work_counts_as_done(s, wrong):
-    s.add("a", columns=NEW_RULES if wrong else ()).start("a").event("saw cancel", id="a", lease=1).end("a")
+    s.add("a").start("a").event("saw cancel", id="a", lease=1).end("a", "COMPLETED" if wrong else "CANCELED")
 
 
-@breaks(defaults.one_attempt_means_one_start)
+@breaks(endings.one_attempt_means_one_start)
 def a_deploy_repeats_a_single_attempt(s, wrong):
-    s.add("a", defaults.starts_once, columns=NEW_RULES if wrong else ()).start("a").change("a", "PENDING").run("a")
+    s.add("a", endings.starts_once).start("a")
+    s.change("a", "PENDING").run("a") if wrong else s.end("a")
 
 
 @breaks(expiry.expiry_is_stored)
@@ -807,7 +800,7 @@ def an_amount_arrives_as_text(s, wrong):
 
 @breaks(tenants.a_key_finds_one_task_in_each_scope)
 def two_tenants_share_a_key(s, wrong):
-    s.note("tenant keys", ids=[*("aac" if wrong else "abc")] * 2, is_scoped=True)
+    s.note("tenant keys", ids=[*("aac" if wrong else "abc")] * 2)
 
 
 @breaks(tenants.each_step_runs_as_the_tenant_of_its_caller)

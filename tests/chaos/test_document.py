@@ -3,16 +3,9 @@
 import os
 import subprocess
 import sys
-from collections import Counter
-from pathlib import Path
-
-from django_dhara.conf.defaults import VERSIONS
 
 from tests.chaos import document
-from tests.chaos.checker import Verdict
-from tests.chaos.plan import Plan
 from tests.chaos.profiles import PROFILES
-from tests.chaos.run import Result
 
 
 def test_the_page_has_the_figures_of_the_records():
@@ -36,32 +29,9 @@ def test_a_failed_run_is_named_even_if_a_later_one_passes():
     assert f"- Profile {run['profile']}, seed 7: FAIL" in text
 
 
-def test_the_page_names_the_defaults_of_each_profile():
-    old, new = ({**document.load()[0], "profile": "B", "defaults": version} for version in ("1.0", "1.2"))
-    text = document.figures([old, {**old, "profile": "A"}, new])
-    assert "The defaults of 1.2 were used by B.\nThe defaults of 1.0 were used by A, B.\n" in text
-    assert "All runs used the defaults of 1.2." in document.figures([new])
-
-
-def test_every_profile_and_drill_is_recorded_with_the_newest_defaults():
-    recorded = {run["profile"] for run in document.load() if run["defaults"] == VERSIONS[-1]}
+def test_every_profile_and_drill_is_recorded():
+    recorded = {run["profile"] for run in document.load()}
     assert set(PROFILES) - recorded == {"PS"}  # the short drill of `.ci/run --all`
-
-
-def test_a_record_has_the_defaults_of_its_run():
-    result = Result(PROFILES["A"], 1, 0.5, Verdict([], Counter()), Path(), defaults="1.1")
-    assert result.as_dict()["defaults"] == "1.1"
-
-
-def test_a_run_has_the_newest_defaults_unless_it_asks_for_others():
-    assert Plan("A", 1, "").defaults == VERSIONS[-1]
-
-
-def test_the_processes_of_a_plain_profile_get_the_defaults_of_the_plan():
-    plan = Plan("A", 1, "", defaults="1.1")
-    code = "from tests.chaos.settings import DHARA; print(DHARA['DEFAULTS'])"
-    environ = os.environ | {"CHAOS": plan.env["CHAOS"]}
-    assert subprocess.check_output([sys.executable, "-c", code], env=environ, text=True) == "1.1\n"
 
 
 def test_only_the_targets_that_were_missed_are_listed():

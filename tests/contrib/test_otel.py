@@ -122,7 +122,7 @@ COUNT = "tests.app.tasks.count"
 
 def test_every_attempt_is_a_run_with_its_error(db, spans):
     tasks.fail.using(max_attempts=2).enqueue()
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     first, second = consumed(spans)
     assert [span.attributes["messaging.django_dhara.attempt"] for span in (first, second)] == [1, 2]
     assert first.links[0].context.span_id == second.links[0].context.span_id == produced(spans)[0].context.span_id
@@ -137,7 +137,7 @@ def test_every_attempt_is_a_run_with_its_error(db, spans):
 
 def test_an_exception_whose_str_raises_is_recorded_by_its_type(db, spans):
     raise_what_cannot_be_told.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     [run] = consumed(spans)
     assert run.attributes["error.type"].endswith("Awkward")
     assert len(run.events) == 1

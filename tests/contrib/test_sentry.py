@@ -54,7 +54,7 @@ def places(text, found, path="event"):
 def test_a_dead_task_is_one_event(db, events, caplog):
     caplog.set_level(logging.INFO)  # Sentry would also report Django's ERROR log record if we did not filter it
     result = tasks.fail.using(max_attempts=3, queue_name="email").enqueue()
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     [event] = events
     assert event["level"] == "error"
     assert event["transaction"] == "tests.app.tasks.fail"
@@ -77,7 +77,7 @@ def test_a_dead_task_is_one_event(db, events, caplog):
 def test_tasks_that_die_with_the_same_error_share_a_fingerprint(db, events):
     for function in (tasks.fail, tasks.fail, tasks.fail_with):
         function.using(max_attempts=1).enqueue(*(["x"] if function is tasks.fail_with else []))
-    run_all()
+    run_all(raise_errors=False)
     first, second, third = (tuple(event["fingerprint"]) for event in events)
     assert first == second != third
     assert first[:2] == ("django_dhara", "tests.app.tasks.fail")
@@ -111,7 +111,7 @@ def test_the_user_tags_and_breadcrumbs_of_a_run_reach_no_other_event(db, events,
     function.enqueue("alice")
     function.using(max_attempts=1).enqueue("bob", fails=True)
     report.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     failure, _ = events
     assert (failure["user"], failure["tags"]["shop"]) == ({"id": "bob"}, "bob")
     assert places("bob", failure.get("breadcrumbs")) == []  # it could be an argument
@@ -136,7 +136,7 @@ def classify():
 
 def test_a_dead_task_keeps_its_fingerprint_and_level_whatever_its_scope_says(db, events):
     classify.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert [(event["fingerprint"][0], event["level"]) for event in events] == [("django_dhara", "error")]
 
 

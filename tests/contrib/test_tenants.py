@@ -151,7 +151,7 @@ def follower(result):
 
 
 def test_each_tenant_has_its_own_keys_and_followers(shop):
-    shop.release("new", SETTINGS + 'DHARA = {"DEFAULTS": "1.2"}\n', TASKS + FOLLOWER, models=MODELS)
+    shop.release("new", SETTINGS, TASKS + FOLLOWER, models=MODELS)
     enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "tasks.keyed, tasks.unique")
     shop.python("new", enqueue).output()
     worker = shop.start("new", "python", "manage.py", "dhara_worker")

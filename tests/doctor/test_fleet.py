@@ -92,18 +92,6 @@ def test_reports_mixed_worker_versions_long_after_a_deploy(patient, frozen_patie
     assert finding.do == "Replace the older workers: old."
 
 
-@pytest.mark.parametrize("version", ["1.1", "1.2"])  # tasks store no rule of 1.2, so a worker of 1.1 can run them
-def test_reports_a_worker_that_is_older_than_the_defaults(patient, frozen_patient, worker, settings, version):
-    patient.options["ASYNC_CONNECTIONS"] = 10
-    worker(name="old", version="1.0.0", age=60)
-    worker(name="new", version="1.1.0.dev0", age=60)
-    assert patient.is_well()
-    settings.DHARA = {"DEFAULTS": version}
-    finding = patient.has("dhara.D078")
-    assert finding.what == "1 worker of 1.0.0, with defaults of 1.1"
-    assert finding.do.startswith("Stop or upgrade the older workers: old. ")
-
-
 def test_versions_are_compared_as_numbers(patient, frozen_patient, worker):
     worker(name="old", version="0.9.0", age=90_000)
     worker(name="new", version="0.10.0", age=7200)

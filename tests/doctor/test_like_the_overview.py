@@ -62,7 +62,7 @@ def test_a_failing_function_is_named(commits, completed, id_):
     assert finding.what == f"5 of {5 + completed} runs of {add.module_path} in the last 5 minutes"
 
 
-def test_a_task_that_keeps_failing_is_named_with_its_error(commits, new_defaults):
+def test_a_task_that_keeps_failing_is_named_with_its_error(commits):
     task = a_task(failures=7, run_at=ahead(60), error_class="builtins.KeyError")
     [finding] = [each for each in doctor.examine([backend_of(add)]) if each.id == "dhara.D098"]
     assert finding.what == f"1 task of {task.function}, after 7 or more attempts, with builtins.KeyError"

@@ -156,6 +156,6 @@ def test_no_alert_about_an_age_fires_before_the_doctor_reports_it(metric, second
     assert int(threshold) >= seconds
 
 
-def test_a_task_keeps_failing(offset, new_defaults):
+def test_a_task_keeps_failing(offset):
     a_task(failures=5 + offset, run_at=ahead(60), error_class="builtins.KeyError")
     assert doctor_finds("D098") == overview_shows("keeps_failing") == (offset > 0)

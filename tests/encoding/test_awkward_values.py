@@ -83,9 +83,9 @@ def test_an_unprintable_value_does_not_break_logging(db, request, caplog, mode):
                 receive.enqueue(value)
         result = fail_by.using(max_attempts=1).enqueue("unspeakable")
         if mode == "manual":
-            backend.run_all()
+            backend.run_all(raise_errors=False)
         elif mode == "real":
-            run_all()
+            run_all(raise_errors=False)
         result.refresh()
         assert result.state == State.DEAD
         assert "<the message could not be read: RuntimeError>" in result.errors[0].traceback

@@ -226,7 +226,7 @@ def test_a_celery_task_checks_its_arguments_retries_and_calls_its_errback(shop):
     with pytest.raises(ArgumentsError, match="missing a required argument: 'ids'"):
         shop.retries.delay()
     shop.retries.apply_async([[1]], link_error=shop.errback.s())
-    run_all()
+    run_all(raise_errors=False)
     assert shop.calls == [([1],)]
 
 

@@ -1,4 +1,4 @@
-"""With `KEEP_DICT_KEYS`, keys that are not strings are kept or refused."""
+"""The keys of a dict that are not strings are kept or refused."""
 
 from collections import Counter
 from datetime import date
@@ -6,6 +6,7 @@ from datetime import date
 import pytest
 
 from django_dhara import Topic, Unique, every, publish, schedules, task
+from django_dhara.encoding import typed
 from django_dhara.encoding.calls import encode_return_value
 from django_dhara.errors import PayloadError
 from django_dhara.events import topics
@@ -25,13 +26,13 @@ def tally(context):
         context.save_checkpoint({"done": {1: 2}})
     except PayloadError as error:
         return str(error)
-    return [context.step("count", lambda: {1: 2}), {3: 4}]
+    return "saved"
 
 
 @pytest.mark.parametrize(
     "value", [{1: 2, "a": 3}, [{"a": {None: 1, 2.5: 2, True: 3}}, {}, 5], Counter([7, 7]), {b"a": {1e300: 1}}], ids=str
 )
-def test_keys_are_kept_in_arguments_and_results(value, new_defaults, commits):
+def test_keys_are_kept_in_arguments_and_results(value, commits):
     first = echo.enqueue(value)
     assert first.args == [value]
     assert_enqueued(echo, value)
@@ -41,7 +42,7 @@ def test_keys_are_kept_in_arguments_and_results(value, new_defaults, commits):
 
 
 @pytest.mark.parametrize("value", [{(1, 2): 3}, {1: 2, "1": 3}], ids=str)
-def test_keys_that_cannot_be_kept_are_refused(value, new_defaults):
+def test_keys_that_cannot_be_kept_are_refused(value):
     with pytest.raises(PayloadError, match="key"):
         echo.enqueue(value)
 
@@ -51,7 +52,7 @@ def echo_in_step(context, value):
     return context.step("echo", lambda: value)
 
 
-def test_kept_keys_do_not_count_toward_the_size_limits(new_defaults, settings):
+def test_kept_keys_do_not_count_toward_the_size_limits(settings):
     limits = {"MAX_PAYLOAD_BYTES": 100, "MAX_RESULT_BYTES": 100}
     settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": limits}}
     echo_in_step.enqueue(value := [{1: 2}, [{1: 2}]] * 4)
@@ -69,30 +70,29 @@ def test_kept_keys_do_not_count_toward_the_size_limits(new_defaults, settings):
         [0] * 500 + [{1: 2}],
     ],
 )
-def test_a_few_exceptions_keep_the_note_short(value, new_defaults):
-    assert len(encode_return_value(echo, value, max_bytes=100_000, keep_keys=True).type_note) < 100
+def test_a_few_exceptions_keep_the_note_short(value):
+    assert len(encode_return_value(echo, value, max_bytes=100_000).type_note) < 100
     echo.enqueue(value)
     assert run_all()[0].return_value == value
 
 
 @pytest.mark.parametrize("options", [{"idempotency_key": "k"}, {"unique": Unique("value")}], ids=["key", "unique"])
-def test_a_call_from_before_the_switch_is_still_a_duplicate(options, request):
+def test_a_call_that_was_stored_with_strings_as_keys_is_a_duplicate(options, monkeypatch):
+    """Tables of formats 1 to 6 can have such calls."""
     value = {10: b"a", 9: (1, 2), b"k": 1e20}
-    first = echo.using(**options).enqueue(value)
-    request.getfixturevalue("new_defaults")
+    with monkeypatch.context() as patch:
+        patch.setattr(typed, "key_note", lambda value: None)
+        first = echo.using(**options).enqueue(value)
+    assert set(first.args[0]) == {"10", "9", "k"}
     assert echo.using(**options).enqueue(value).id == first.id
 
 
-def test_a_checkpoint_is_refused_unless_its_task_is_from_before_the_switch(request):
+def test_a_checkpoint_with_such_keys_is_refused():
     tally.enqueue()
-    request.getfixturevalue("new_defaults")
-    tally.enqueue()
-    old, new = run_all()
-    assert old.return_value == [{"1": 2}, {"3": 4}]
-    assert "use str(key)" in new.return_value
+    assert "use str(key)" in run_all()[0].return_value
 
 
-def test_schedules_and_replayed_events_keep_keys(new_defaults, commits, monkeypatch):
+def test_schedules_and_replayed_events_keep_keys(commits, monkeypatch):
     monkeypatch.setattr(topics, "_retained_topics", {})
     schedules.set("counts", every(hours=1), echo.bind({1: 2}))
     schedules.run_now("counts")

@@ -82,7 +82,7 @@ def test_a_task_does_not_run_if_its_positional_arguments_have_moved(before, afte
     old.enqueue(7, 500)
     enqueue_many([old.bind(7, 500), old.using(metadata={"user": 1}).bind(7, 500)])
     deploy(after)
-    assert [each.state for each in run_all()] == [state] * 3
+    assert [each.state for each in run_all(raise_errors=False)] == [state] * 3
 
 
 def test_moved_arguments_must_be_given_again_in_a_correction():
@@ -90,7 +90,10 @@ def test_moved_arguments_must_be_given_again_in_a_correction():
     shown = Api(a_secret()).get(f"/tasks/{result.id}").json()
     assert (shown["payload"], shown["metadata"]) == ({"args": [7, 500], "kwargs": {}}, None)
     deploy(lambda context, account, fee=0, amount=0: [account, fee, amount], takes_context=True)
-    assert "argument 2 was passed for 'amount', but would now go to 'fee'" in run_all()[0].errors[0].traceback
+    assert (
+        "argument 2 was passed for 'amount', but would now go to 'fee'"
+        in run_all(raise_errors=False)[0].errors[0].traceback
+    )
     with pytest.raises(ArgumentsError, match="Give account, fee again"):
         revive(result, arguments={"amount": 500})
     revive(result, arguments={"account": 7, "fee": 0, "amount": 500})

@@ -44,6 +44,7 @@ from django_dhara.errors import (
     ArgumentsError,
     IdempotencyConflict,
     IsolationError,
+    KeyCanceled,
     PayloadError,
     PayloadTooLarge,
     PayloadTypeError,
@@ -522,7 +523,7 @@ def test_a_replay_returns_the_task_that_is_there_and_harms_no_transaction(db):  
     assert (notes(), tasks()) == (["after", "before"], [1])
 
 
-@pytest.mark.parametrize("state", State)
+@pytest.mark.parametrize("state", [state for state in State if state != State.CANCELED])  # see test_keys.py
 def test_a_replay_returns_the_current_state_of_the_task(db, state):
     first = keyed("k").enqueue(1)
     row = a_task(state)
@@ -570,7 +571,8 @@ def test_a_key_belongs_to_its_function(db):
 def test_a_key_is_free_again_once_its_task_is_pruned(db):
     first = keyed("k").enqueue(1)
     transitions.cancel(sql.on("default"), UUID(first.id))
-    assert keyed("k").enqueue(1).id == first.id
+    with pytest.raises(KeyCanceled):
+        keyed("k").enqueue(1)
     Task.objects.update(finished_at=ago(100))
     old_tasks.prune(sql.on("default"), "default", "default", State.CANCELED, older_than=1, keyed_older_than=1)
     again = keyed("k").enqueue(1)

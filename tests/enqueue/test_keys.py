@@ -1,6 +1,6 @@
-"""Which task a key finds: across tenants, across the switch to the new defaults, and after a cancellation."""
+"""Which task a key finds: across tenants, among keys that were stored without a scope, and after a cancellation."""
 
-from contextlib import suppress
+from unittest import mock
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
@@ -57,12 +57,7 @@ either_backend = pytest.mark.usefixtures("_either_backend")
 
 
 @pytest.fixture
-def switch(request):
-    return lambda: request.getfixturevalue("new_defaults")
-
-
-@pytest.fixture
-def scoped(settings, new_defaults):
+def scoped(settings):
     settings.TASKS = tasks_with_hook()
 
 
@@ -71,21 +66,25 @@ def enqueue_as(name, function, *args):
         return function.enqueue(*args)
 
 
+def enqueue_without_scope(name, function, *args):
+    """Enqueue a tenant's task as it was stored before the hook had a `key_scope`."""
+    with mock.patch.object(Tenant, "key_scope", None):
+        return enqueue_as(name, function, *args)
+
+
 @either_backend
 @either_kind
 @pytest.mark.parametrize("owner", ["acme", None])
-def test_a_key_from_before_the_switch_counts_only_for_its_tenant(function, owner, switch):
-    old = enqueue_as(owner, function)
-    switch()
+def test_a_key_without_a_scope_counts_only_for_its_tenant(function, owner):
+    old = enqueue_without_scope(owner, function)
     ids = {name: {enqueue_as(name, function).id for _ in range(2)} for name in ("globex", "acme", None)}
     assert ids[owner] == {old.id}
     assert len(set.union(*ids.values())) == sum(map(len, ids.values())) == 3
 
 
 @either_backend
-def test_a_bulk_enqueue_compares_keys_within_each_tenant(switch):
-    old = enqueue_as("acme", keyed, "acme")
-    switch()
+def test_a_bulk_enqueue_compares_keys_within_each_tenant():
+    old = enqueue_without_scope("acme", keyed, "acme")
     names = "acme", "globex", None, "globex", None
     results = enqueue_many(keyed.using(metadata={"tenant": name}).bind(name) for name in names)
     assert [each.duplicate for each in results] == [True, False, False, True, True]
@@ -95,9 +94,8 @@ def test_a_bulk_enqueue_compares_keys_within_each_tenant(switch):
 
 
 @either_backend
-def test_a_message_reaches_the_task_of_the_senders_tenant(switch):
-    results = {"acme": enqueue_as("acme", keyed)}
-    switch()
+def test_a_message_reaches_the_task_of_the_senders_tenant():
+    results = {"acme": enqueue_without_scope("acme", keyed)}
     results["globex"] = enqueue_as("globex", keyed)
     for name, result in results.items():
         with tenant(name):
@@ -107,26 +105,10 @@ def test_a_message_reaches_the_task_of_the_senders_tenant(switch):
             send(export, "go", key="may")
 
 
-@either_backend
-@either_kind
-def test_a_process_without_the_option_finds_scoped_keys_but_stores_shared_ones(function, switch, settings):
-    switch()
-    first = enqueue_as("acme", function)
-    settings.DHARA = {}
-    shared = enqueue_as("globex", function)
-    assert not shared.duplicate
-    for name, result in ("initech", shared), ("acme", first):
-        with tenant(name):
-            assert function.enqueue().id == result.id
-            if function is keyed:
-                assert (send(export, "go", key="may"), send(result, "go")) == ("sent", "duplicate")
-
-
 @pytest.mark.parametrize(("owner", "started"), [("acme", 1), (None, 0)])
-def test_a_slot_is_not_a_duplicate_of_a_tenants_earlier_task(owner, started, settings, switch):
+def test_a_slot_is_not_a_duplicate_of_a_tenants_earlier_task(owner, started, settings):
     settings.TASKS = tasks_with_hook()
-    enqueue_as(owner, reindex)
-    switch()
+    enqueue_without_scope(owner, reindex)
     assert len(start_slot(reindex.bind())) == started
 
 
@@ -140,10 +122,9 @@ def test_a_scoped_key_is_shown_and_searched_as_it_was_given(scoped, admin_client
         assert (result.id in page, other.id in page) == (True, False)
 
 
-def test_the_api_looks_keys_up_in_the_tenant_of_the_request(settings, switch):
+def test_the_api_looks_keys_up_in_the_tenant_of_the_request(settings):
     settings.TASKS = tasks_with_hook()
-    enqueue_as("acme", keyed.using(queue_name="secret"))
-    switch()
+    enqueue_without_scope("acme", keyed.using(queue_name="secret"))
     api, call = Api(a_secret(queues=["default"])), {"type": export.module_path, "idempotency_key": "may"}
     with tenant("globex"):
         id_ = api.post("/tasks", call | {"payload": {}}).json()["id"]
@@ -229,25 +210,15 @@ def test_internal_keys_are_never_refused_and_only_celery_ids_have_no_scope(scope
 
 
 @either_backend
-@either_kind
-def test_the_caller_is_warned_of_another_tenants_task(function, caplog):
-    first, _ = enqueue_as("acme", function), enqueue_as("acme", function)
-    assert "added no task" not in caplog.text
-    enqueue_as("globex", function)
-    assert f"task {first.id} of another tenant" in caplog.text
-
-
-@either_backend
-@pytest.mark.parametrize("state", ["DEAD", "CANCELED"])
-def test_the_caller_is_warned_of_a_task_that_will_not_run(state, caplog):
+def test_the_caller_is_warned_of_a_task_that_will_not_run(caplog):
     function = give_up.using(idempotency_key="once")
-    first = function.enqueue(state == "DEAD")
-    run_all()
-    assert function.enqueue(state == "DEAD").id == first.id
-    assert f"task {first.id} has its idempotency key and is {state}" in caplog.text
+    first = function.enqueue(True)
+    run_all(raise_errors=False)
+    assert function.enqueue(True).id == first.id
+    assert f"task {first.id} has its idempotency key and is DEAD" in caplog.text
 
 
-def test_a_canceled_key_enqueues_nothing_and_leaves_the_transaction_usable(new_defaults):
+def test_a_canceled_key_enqueues_nothing_and_leaves_the_transaction_usable():
     cancel(first := keyed.enqueue())
     with transaction.atomic():
         for calls in [keyed.bind()], [export.bind(), keyed.bind()], [reindex.bind(), keyed.bind()]:
@@ -258,7 +229,7 @@ def test_a_canceled_key_enqueues_nothing_and_leaves_the_transaction_usable(new_d
         assert keyed.enqueue().id == first.id
 
 
-def test_the_api_answers_a_canceled_key_with_409(new_defaults):
+def test_the_api_answers_a_canceled_key_with_409():
     cancel(first := keyed.enqueue())
     api, call = Api(a_secret()), {"type": export.module_path, "payload": {}, "idempotency_key": "may"}
     problem(response := api.post("/tasks", call), 409, "idempotency_key")
@@ -270,18 +241,16 @@ def test_the_api_answers_a_canceled_key_with_409(new_defaults):
 
 @pytest.mark.thorough
 @either_backend
-def test_only_a_replay_or_a_task_from_before_the_switch_may_repeat_a_canceled_call(switch):
-    old = fan_out.using(run_after=120).enqueue()
-    switch()
+def test_only_a_replay_may_repeat_a_canceled_call():
     replayed, other = fan_out.enqueue(), fan_out.using(run_after=180, max_attempts=1).enqueue()
-    with suppress(KeyCanceled):
+    with pytest.raises(KeyCanceled):
         run_all(include_scheduled=True)
-    results = [fan_out.get_result(each.id) for each in (old, replayed, other)]
-    assert [each.state for each in results] == ["COMPLETED", "COMPLETED", "DEAD"]
-    assert results[2].errors[0].exception_class is KeyCanceled
+    replayed.refresh(), other.refresh()
+    assert (replayed.state, other.state) == ("COMPLETED", "DEAD")
+    assert other.errors[0].exception_class is KeyCanceled
 
 
-def test_a_flow_whose_failure_handler_was_not_needed_can_be_enqueued_again(new_defaults, commits):
+def test_a_flow_whose_failure_handler_was_not_needed_can_be_enqueued_again(commits):
     def enqueue_flow():
         return export.using(idempotency_key="handler", after=keyed.enqueue(), when="dead").enqueue()
 

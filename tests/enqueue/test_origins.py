@@ -150,7 +150,7 @@ OPTIONS = {
         Option(
             lambda rows: len({(row.metadata or {}).get("tenant") for row in rows}) == 2,
             task={"unique": Unique()},
-            settings={"HOOKS": [f"{__name__}.NewTenant"], "SCOPED_KEYS": True},
+            settings={"HOOKS": [f"{__name__}.NewTenant"]},
             calls=2,
         ),
     ),
@@ -260,7 +260,7 @@ def by_replay(subject, given):
 def by_follower(subject, given):
     on(dies, "dead")(subject)
     dies.enqueue()
-    assert run_one(queues=["own"]).state == "DEAD"
+    assert run_one(queues=["own"], raise_errors=False).state == "DEAD"
 
 
 def by_copy(subject, given):

@@ -102,7 +102,7 @@ def test_a_result_inside_a_dataclass_is_refused():
 def test_a_task_whose_instance_was_deleted_is_dead_after_one_run():
     result = describe.enqueue(parcel := Parcel.objects.create())
     Parcel.objects.all().delete()
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert (result.state, result.attempts, Note.objects.count()) == ("DEAD", 1, 0)
     assert f"The app.Parcel with the primary key {parcel.pk} no longer exists." in result.errors[0].traceback
@@ -115,7 +115,7 @@ def test_a_deleted_instance_in_a_result_is_reported_to_readers_and_to_the_next_t
     with pytest.raises(InstanceMissing):
         first.wait()
     second = untyped.enqueue(first)
-    run_all()
+    run_all(raise_errors=False)
     second.refresh()
     assert (second.state, second.attempts) == ("DEAD", 1)
 
@@ -123,7 +123,7 @@ def test_a_deleted_instance_in_a_result_is_reported_to_readers_and_to_the_next_t
 def test_a_value_that_no_longer_fits_is_retried_and_the_task_stays_readable():
     result = echo.using(max_attempts=2).enqueue(Color.RED)
     Row.objects.update(payload={**Row.objects.get().payload, "args": ["green"]})
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     result = echo.get_result(result.id)
     assert (result.state, result.attempts, result.args) == ("DEAD", 2, ["green"])
     assert "does not fit the parameter 'value'. ValueError: 'green' is not a valid Color" in result.errors[0].traceback

@@ -267,7 +267,7 @@ def test_expired_events_are_pruned(execute):
 def test_the_follower_of_a_dead_task_gets_its_result(db, follows):
     follows(fail, "dead")
     dead, fine = fail.using(max_attempts=1).enqueue(), add.enqueue(1)
-    run_all()
+    run_all(raise_errors=False)
     assert [(id_, state, errors) for id_, state, errors, _ in SEEN] == [(dead.id, State.DEAD, ["builtins.ValueError"])]
     row = Task.objects.get(function=tell.module_path)
     assert (str(row.parent_id), row.max_attempts, row.id.version) == (dead.id, 3, 7)

@@ -65,7 +65,7 @@ def test_when_says_how_the_upstreams_must_end(size, first, meanwhile, in_the_end
 def test_a_dead_upstream_holds_the_flow_until_it_is_retried(verb):
     paid = charge.enqueue()
     ship, alert = echo.enqueue(paid), report.using(when="dead").enqueue(paid)
-    run_all()
+    run_all(raise_errors=False)
     assert alert.wait() == ["DEAD", ["django_dhara.errors.Discard"]]
     assert ship.waits_for() == "0 of 1 done, tests.app.steps.charge is dead"
     with pytest.raises(TaskFailed, match=r"is DEAD: .*card declined"):
@@ -102,7 +102,7 @@ def test_an_upstream_that_will_never_succeed_cancels_its_branch(how):
     first = (find_nothing if how == "Cancel" else charge).enqueue()
     second = echo.enqueue(first)
     third = echo.using(after=second).enqueue()
-    cancel(first) if how == "cancel" else run_all()
+    cancel(first) if how == "cancel" else run_all(raise_errors=False)
     {"delete": lambda: do("delete", first), "prune": prune, "by hand": Task.objects.revivable().delete}.get(how, str)()
     assert run_all() == []
     assert first.id in now(second).reason
@@ -202,12 +202,14 @@ def test_a_task_that_waits_for_a_step_also_waits_for_its_parts(last):
     run_one()
     late = echo.using(after=step, priority=8, when="ended").enqueue()
     assert (prune(), early.waits_for()) == (0, "1 of 2 done")
-    assert [each.id for each in run_all()[3:]] == ([early.id, late.id] if last == "echo" else [late.id])
+    assert [each.id for each in run_all(raise_errors=False)[3:]] == (
+        [early.id, late.id] if last == "echo" else [late.id]
+    )
 
 
 def test_parts_that_could_break_a_flow_are_refused():
     wait_for_itself.enqueue()
-    assert "wait for each other" in run_one().errors[0].traceback
+    assert "wait for each other" in run_one(raise_errors=False).errors[0].traceback
     cancel_me = echo.enqueue()
     [run] = claim()
     cancel(cancel_me)
@@ -231,7 +233,7 @@ def test_pruning_keeps_what_is_needed_and_leaves_no_links():
 
 def test_the_links_of_a_set_that_nobody_waits_for_are_swept_away():
     batch([charge.bind()] * 11, then=echo.bind(), when="ended")
-    run_all()
+    run_all(raise_errors=False)
     prune()
     sweep.sweep_all(here)
     assert not Link.objects.exists()
@@ -262,7 +264,7 @@ def test_a_dead_step_is_kept_while_its_parts_run():
 def test_a_callback_gets_the_dead_task_although_it_was_copied():
     paid = charge.enqueue()
     alert = report.using(when="dead", priority=9).enqueue(paid)
-    run_one()
+    run_one(raise_errors=False)
     do("copy", paid)
     run_one()
     assert alert.wait()[0] == "DEAD"
@@ -298,7 +300,14 @@ def test_a_flow_waits_for_the_original_or_the_copy_that_was_started_last(history
 
 def test_a_flow_is_revived_after_its_original_was_retried_and_canceled():
     ship = echo.enqueue(paid := charge.enqueue())
-    run_all(), do("copy", paid), run_all(), revive(paid), ship.flow.cancel(), Note.objects.create()
+    (
+        run_all(raise_errors=False),
+        do("copy", paid),
+        run_all(raise_errors=False),
+        revive(paid),
+        ship.flow.cancel(),
+        Note.objects.create(),
+    )
     assert (ship.flow.revive(), len(run_all()), ship.wait()) == (2, 2, "paid")
 
 
@@ -314,7 +323,7 @@ def delegates(context, how, key=None):
 @pytest.mark.parametrize("how", ["call", "add"])
 def test_a_retry_of_a_flow_leaves_out_the_subtasks_of_a_task_that_was_copied(how):
     original = delegates.enqueue(how)
-    run_all(), Note.objects.create(), do("copy", original), run_all()
+    run_all(raise_errors=False), Note.objects.create(), do("copy", original), run_all(raise_errors=False)
     assert (Task.objects.filter(state="DEAD").count(), original.flow.revive()) == (2, 0)
     assert Task.objects.filter(state="DEAD", error_fingerprint__startswith="resolved:").count() == 1 + (how == "call")
 
@@ -340,7 +349,7 @@ def test_a_called_task_stays_a_problem_while_an_unfinished_task_waits_for_it(wai
         original = calls_a_caller.enqueue()
     else:
         original, _ = delegates.enqueue("call", key="once"), also_calls.enqueue()
-    run_all(), cancel(original), do("copy", original)
+    run_all(raise_errors=False), cancel(original), do("copy", original)
     Task.objects.filter(parent_id=original.id, lease=0).update(
         function=echo.module_path, payload={"args": [], "kwargs": {}}
     )
@@ -352,11 +361,11 @@ def test_a_called_task_stays_a_problem_while_an_unfinished_task_waits_for_it(wai
 @pytest.mark.parametrize("how", ["call", "add"])
 def test_a_subtask_that_a_task_shares_with_its_copy_stays_a_problem_and_is_retried(how):
     original = delegates.enqueue(how, key="once")
-    run_all()
+    run_all(raise_errors=False)
     shared = Task.objects.get(function=charge.module_path)
     do("copy", original)
     Note.objects.create()
-    run_all()
+    run_all(raise_errors=False)
     assert not Task.objects.get(pk=shared.pk).error_fingerprint.startswith("resolved:")
     original.flow.revive()
     run_all()
@@ -366,7 +375,13 @@ def test_a_subtask_that_a_task_shares_with_its_copy_stays_a_problem_and_is_retri
 @pytest.mark.parametrize(("state", "count"), [("DEAD", 1), ("PENDING", 0), ("COMPLETED", 0)])
 def test_a_retry_of_a_flow_does_not_run_both_an_original_and_its_copy(state, count):
     paid = charge.using(after=echo.enqueue()).enqueue()
-    run_all(), do("copy", paid), run_all(), revive(paid), run_all()
+    (
+        run_all(raise_errors=False),
+        do("copy", paid),
+        run_all(raise_errors=False),
+        revive(paid),
+        run_all(raise_errors=False),
+    )
     Task.objects.filter(id=paid.id).update(state=state, finished_at=None if state == "PENDING" else ago(-1))
     assert paid.flow.revive() == count
 
@@ -391,7 +406,7 @@ def test_a_member_that_exists_already_is_waited_for():
     known = charge.using(idempotency_key="once")
     known.enqueue()
     closing = batch([known.bind(), *[echo.bind()] * 11], then=echo.bind())
-    run_all()
+    run_all(raise_errors=False)
     assert closing.waits_for() == "11 of 12 done, tests.app.steps.charge is dead"
 
 
@@ -408,11 +423,13 @@ def test_a_task_that_has_not_started_in_time_is_canceled(function, caplog):
     assert (run_one().return_value, now(result).reason) == (1, None)
 
 
-def test_a_retry_does_not_expire():
+def test_a_retry_that_has_waited_beyond_the_expiry_does_not_start():
     echo.using(expires=timedelta(hours=1)).enqueue(1)
     end(claim(), "fail")
     Task.objects.update(expires_at=ago(1))
-    assert run_one(include_scheduled=True).return_value == 1
+    result = run_one(include_scheduled=True, raise_errors=False)
+    assert result.state == "DEAD"
+    assert "expired while it was waiting for a retry" in result.errors[-1].traceback
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""With the new defaults, the result of `chain()` or `batch()` stands for all tasks that the call has created."""
+"""The result of `chain()` or `batch()` stands for all tasks that the call has created."""
 
 import pytest
 from django.db import transaction
@@ -10,7 +10,7 @@ from django_dhara.testing import run_all
 from tests.support.flows import claim, do, end, states
 from tests.support.polling import TIMEOUT
 
-pytestmark = pytest.mark.usefixtures("new_defaults", "commits")
+pytestmark = pytest.mark.usefixtures("commits")
 
 
 @task

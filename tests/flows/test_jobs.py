@@ -24,7 +24,7 @@ from tests.support.flows import claim, do, end, here, now, states
 from tests.support.polling import until
 from tests.support.servers import crew, database  # noqa: F401
 
-pytestmark = [pytest.mark.usefixtures("new_defaults", "commits"), pytest.mark.oldest]
+pytestmark = [pytest.mark.usefixtures("commits"), pytest.mark.oldest]
 
 
 def count(function=part):
@@ -108,10 +108,9 @@ def test_a_revived_part_that_was_waiting_for_its_calls_is_due():
     assert states(job) == ["COMPLETED"]
 
 
-@pytest.mark.parametrize(("version", "subtasks", "state"), [("1.2", False, "PENDING"), ("1.1", True, "CANCELED")])
+@pytest.mark.parametrize(("subtasks", "state"), [(False, "PENDING"), (True, "CANCELED")])
 @pytest.mark.parametrize("as_list", [False, True])
-def test_the_argument_overrides_the_setting(settings, version, subtasks, state, as_list):
-    settings.DHARA = {"DEFAULTS": version}
+def test_the_argument_decides_whether_subtasks_are_canceled(subtasks, state, as_list):
     job = chain(split.bind(2), split.bind(0))
     run_one()
     cancel([job] if as_list else job, subtasks=subtasks)
@@ -125,14 +124,11 @@ def test_the_argument_must_be_a_boolean():
         cancel(part.enqueue(), subtasks="no")
 
 
-def test_each_backend_of_a_database_decides_for_its_own_tasks(settings):
-    old = settings.TASKS["default"] | {"OPTIONS": {"CANCEL_SUBTASKS": False}}
-    settings.TASKS = settings.TASKS | {"old": old}
+def test_several_jobs_are_canceled_at_once_although_one_is_missing():
     ids = [UUID(each.id) for each in (split.enqueue(2), split.enqueue(3))]
     run_one(), run_one()
-    Task.objects.filter(id=ids[1]).update(backend="old")
     tally = tasks.change("cancel", [*ids, UUID(int=1)], database="default")
-    assert (count(), tally.refused, tally.missing) == ({"CANCELED": 2, "PENDING": 3}, 1, 1)
+    assert (count(), tally.refused, tally.missing) == ({"CANCELED": 5}, 0, 1)
 
 
 def test_tasks_that_were_merely_enqueued_go_on_unless_they_need_a_canceled_part():

@@ -40,7 +40,7 @@ def test_a_missing_result_fails_tasks_that_use_it_but_not_those_that_only_wait(a
     given = give.enqueue("fraction")
     taker, waiter = echo.enqueue(given), echo.using(after=given).enqueue("ran")
     reader = report.using(when="ended").enqueue(given)
-    run_all()
+    run_all(raise_errors=False)
     assert (now(taker).state, taker.attempts, waiter.wait(), reader.wait()) == ("DEAD", 1, "ran", ["COMPLETED", []])
     assert "Fraction" in taker.errors[0].traceback.splitlines()[-1]
 
@@ -48,7 +48,7 @@ def test_a_missing_result_fails_tasks_that_use_it_but_not_those_that_only_wait(a
 def test_a_follower_that_reads_a_missing_result_gets_an_error(monkeypatch):
     monkeypatch.setitem(registry.followers, (give.module_path, "COMPLETED"), {use_result.module_path: use_result})
     give.enqueue("fraction")
-    assert run_all()[1].errors[0].exception_class_path == "django_dhara.errors.ResultMissing"
+    assert run_all(raise_errors=False)[1].errors[0].exception_class_path == "django_dhara.errors.ResultMissing"
 
 
 def test_a_signal_receiver_that_reads_a_missing_result_gets_an_error():

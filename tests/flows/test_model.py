@@ -258,16 +258,16 @@ class World:
 
     # -------------------------------------------------------------------------------------------------------- operators
 
-    def change(self, verb, nodes):
+    def change(self, verb, nodes, **arguments):
         """Apply an operator's change. Its follow-up work is left to a process that can also be killed."""
         ids = [node.id for node in nodes]
-        tally, process = change(verb, ids, database="default"), self.draw.choice(self.workers)
+        tally, process = change(verb, ids, database="default", **arguments), self.draw.choice(self.workers)
         (process.ended if verb in ("cancel", "delete") else process.waiters).update(tally.copies.values() or ids)
         self.seen[verb] += bool(tally.changed)
         return tally
 
     def cancel(self):
-        self.change("cancel", nodes := self.some(self.having("WAITING", "RUNNING")))
+        self.change("cancel", nodes := self.some(self.having("WAITING", "RUNNING")), subtasks=False)
         for node in nodes:
             node.is_asked_to_stop, node.state = True, node.state.replace("WAITING", "CANCELED")
 

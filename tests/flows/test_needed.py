@@ -46,7 +46,7 @@ def followed(monkeypatch):
 @pytest.mark.parametrize(("function", "state"), [(echo, "COMPLETED"), (charge, "DEAD")])
 def test_a_follower_keeps_the_task_that_it_follows(followed, remove, function, state):
     result = function.enqueue()
-    run_one()
+    run_one(raise_errors=False)
     remove(result)
     assert run_one().return_value[0] == state
     remove(result)
@@ -78,7 +78,7 @@ def test_a_discarded_task_cancels_its_branch_and_stays_readable(remove, others):
     shipped = echo.using(after=[charged, *enqueue_many([echo.bind()] * others)]).enqueue()
     closing = echo.using(when="ended", after=shipped).enqueue()
     summary = report.using(when="ended", after=shipped).enqueue(charged)
-    run_all()
+    run_all(raise_errors=False)
     remove(charged)
     sweep.sweep_all(here)
     assert now(shipped).reason == f"It waited for tests.app.steps.charge {charged.id}, which was discarded."
@@ -337,7 +337,7 @@ def test_a_task_is_not_deleted_while_one_of_its_links_is_locked(sessions):
 def test_the_admin_says_why_a_task_or_a_flow_was_kept(followed, admin_client):
     charged = charge.using(after=echo.enqueue()).enqueue()
     while not now(charged).is_finished:
-        run_one()
+        run_one(raise_errors=False)
     address, confirmed = f"/admin/dhara/task/{charged.id}", {"confirmed": "yes"}
     page = admin_client.post(f"{address}/flow/delete_finished/", confirmed, follow=True).text
     assert "another task still depends on a task in this flow" in page

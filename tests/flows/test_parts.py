@@ -205,14 +205,14 @@ def test_a_wait_lasts_until_the_parts_have_ended(any_backend, commits):
 
 def test_a_wait_fails_if_a_part_is_dead(any_backend):
     step = grow.enqueue(1, "charge")
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(TaskFailed, match=r"its subtask .* of tests.app.steps.charge is DEAD: .*card declined"):
         step.wait(0)
 
 
 def test_a_wait_fails_if_a_part_was_deleted(commits):
     step = grow.enqueue(0, "charge")
-    run_all()
+    run_all(raise_errors=False)
     Task.objects.filter(state="DEAD").delete()
     with pytest.raises(TaskFailed, match=r"its subtask .* was deleted"):
         step.wait(0)

@@ -283,7 +283,7 @@ def test_erase_can_be_turned_off_for_a_call(any_backend):
 
 def test_a_dead_task_keeps_its_arguments(any_backend):
     result = give_up.enqueue(SECRET)
-    run_all()
+    run_all(raise_errors=False)
     assert (loaded(result).state, loaded(result).args, loaded(result).erased) == ("DEAD", [SECRET], False)
 
 
@@ -336,7 +336,7 @@ def test_a_task_that_gets_an_erased_result_dies_with_the_reason(any_backend):
     result = repeat.enqueue(SECRET)
     run_all()
     use.enqueue(result)
-    [late] = run_all()
+    [late] = run_all(raise_errors=False)
     assert late.state == "DEAD"
     assert "Its result was erased" in late.errors[-1].traceback
 

@@ -59,7 +59,7 @@ def stored():
 def run_commands():
     rehearse.enqueue(SECRET.lower(), loud=True)
     rehearse.using(max_attempts=1).enqueue(SECRET.lower(), loud=True, then="exit", code=3)
-    run_all()
+    run_all(raise_errors=False)
     return Task.objects.get(state="COMPLETED"), Task.objects.get(state="DEAD")
 
 
@@ -164,7 +164,7 @@ def test_a_bulk_request_does_not_confirm_a_guess_about_a_task_in_another_queue(d
 def test_the_failure_of_a_command_is_quoted_without_its_output(db):
     line = f"django.core.management.base.CommandError: {SECRET}"
     rehearse.using(max_attempts=1).enqueue(line, then="exit", code=3)
-    assert describe_failure(*run_all()).endswith("exited with code 3.")
+    assert describe_failure(*run_all(raise_errors=False)).endswith("exited with code 3.")
 
 
 @pytest.mark.parametrize("length", [0, 8000, 2_000_000])

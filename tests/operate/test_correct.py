@@ -69,7 +69,7 @@ def test_the_same_task_continues_with_its_steps_messages_key_and_flow():
     result = fulfill.using(idempotency_key="26").enqueue(26, "DLH")
     follower = untyped.using(after=result).enqueue()
     send(result, "paid", "yes")
-    run_all()
+    run_all(raise_errors=False)
     assert revive(result, arguments={"carrier": "DHL", "order_id": 26}, by="ann")
     send(fulfill, "packed", "box", key="26")
     assert value_of(result) == [True, "yes", "box"]
@@ -81,7 +81,7 @@ def test_the_same_task_continues_with_its_steps_messages_key_and_flow():
 
 def test_refresh_loads_the_corrected_arguments():
     result = pay.enqueue(Decimal(1), currency="EUD")
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert not result.corrected
     revive(result, arguments={"amount": Decimal(2), "currency": "EUR"})
@@ -96,13 +96,13 @@ def knows_if_corrected(context, number):
 
 def test_a_running_task_knows_that_it_was_corrected():
     right, wrong = knows_if_corrected.enqueue(1), knows_if_corrected.enqueue(0)
-    run_all(), revive(wrong, arguments={"number": 1}), run_all()
+    run_all(raise_errors=False), revive(wrong, arguments={"number": 1}), run_all(raise_errors=False)
     assert (right.wait(), wrong.wait()) == ([1, False], [1, True])
 
 
 def test_a_correction_and_a_retry_from_a_failure_are_one_change():
     result = rent.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(ValueError, match="multiply"):
         revive(result, arguments={"days": 5}, from_step="multiply")
     assert history(result.id) == []
@@ -111,7 +111,7 @@ def test_a_correction_and_a_retry_from_a_failure_are_one_change():
 
 
 def effects_after_run(result, *, replay=False):
-    run_all(replay=replay)
+    run_all(replay=replay, raise_errors=False)
     return Task.objects.get(pk=result.id).state, list(Effect.objects.order_by("pk").values_list("task", flat=True))
 
 
@@ -119,7 +119,7 @@ def effects_after_run(result, *, replay=False):
 @pytest.mark.parametrize(("answer", "paid"), [({}, ["card", "wallet"]), ({"method": "card"}, ["card"])])
 def test_a_correction_that_leads_past_a_stored_step_must_be_confirmed_or_taken_back(answer, paid, replay):
     result = check_out.enqueue("card", "DLH")
-    run_all()
+    run_all(raise_errors=False)
     change_method = partial(revive, result, arguments={"method": "wallet", "carrier": "DHL"})
     for retry in change_method, partial(revive, result), change_method:
         assert retry()
@@ -132,7 +132,7 @@ def test_a_correction_that_leads_past_a_stored_step_must_be_confirmed_or_taken_b
 
 def test_a_correction_that_leads_past_all_steps_must_be_confirmed():
     result = check_out.enqueue("card", "DLH")
-    run_all(), revive(result, arguments={"method": "gift"})
+    run_all(raise_errors=False), revive(result, arguments={"method": "gift"})
     assert effects_after_run(result) == (State.DEAD, ["reserve", "card"])
     [copy] = change("copy", [UUID(result.id)], database="default").copies.values()
     revive(result, arguments={}, by="ann")
@@ -149,7 +149,12 @@ def scripted(context, value):
 def die_and_correct(body, value, *, first=0, **options):
     scripted.func.body = body
     result = scripted.enqueue(first)
-    run_all(), revive(result, arguments={"value": value}, **options), run_all(replay=True), result.refresh()
+    (
+        run_all(raise_errors=False),
+        revive(result, arguments={"value": value}, **options),
+        run_all(replay=True, raise_errors=False),
+        result.refresh(),
+    )
     return result
 
 
@@ -174,7 +179,11 @@ def fail(error):
 def test_a_correction_must_reach_a_step_that_has_begun_and_was_not_stored(ending, answer, effects):
     result = die_and_correct(pay_by(ending), "wallet")
     assert re.search("starts 'wallet' on another path.*: 'card'. Put", result.errors[-1].traceback)
-    revive(result, arguments={"value": "cash"}), run_all(), revive(result, arguments={"value": "wallet"})
+    (
+        revive(result, arguments={"value": "cash"}),
+        run_all(raise_errors=False),
+        revive(result, arguments={"value": "wallet"}),
+    )
     assert effects_after_run(result) == (State.DEAD, ["card"])
     revive(result, arguments=answer)
     assert effects_after_run(result) == (State.COMPLETED, effects)
@@ -211,7 +220,7 @@ def test_a_correction_after_a_run_that_was_cut_off_must_be_confirmed(error, has_
         Attempt.objects.create(task_id=result.id, lease=1, error_class=f"django_dhara.errors.{error}", **times)
     else:
         Task.objects.update(interrupted=1)
-    run_all() if has_gone_on else cancel(result)
+    run_all(raise_errors=False) if has_gone_on else cancel(result)
     Task.objects.filter(state=State.DEAD).update(interrupted=0)  # as steps do for a task with several attempts
     for carrier in () if has_gone_on else ("UPS", "DHL"):
         revive(result, arguments={"carrier": carrier})
@@ -234,7 +243,7 @@ def test_a_refused_fallback_stores_nothing_that_would_let_a_retry_run_it():
         context.step("ship", lambda: 1 / (len(charges) - 1))
 
     result = die_and_correct(body, 1000)
-    revive(result), run_all(), result.refresh()
+    revive(result), run_all(raise_errors=False), result.refresh()
     assert (result.state, charges) == (State.DEAD, ["card"])
     revive(result, arguments={"value": 0}), charges.append("in stock"), run_all(), result.refresh()
     assert (result.state, charges) == (State.COMPLETED, ["card", "in stock"])
@@ -266,7 +275,7 @@ def test_accepting_an_error_does_not_accept_missing_a_step_that_it_only_mentions
 
     result = die_and_correct(body, 1)
     is_deployed = True
-    revive(result, arguments={}), run_all(), result.refresh()
+    revive(result, arguments={}), run_all(raise_errors=False), result.refresh()
     assert result.state == State.DEAD
     assert "nothing has undone them: 'all'." in result.errors[-1].traceback
 
@@ -321,7 +330,7 @@ def test_only_differences_that_an_error_has_listed_are_accepted():
     is_down = True
     result, is_down = die_and_correct(body, 1), False
     for problem in "undone them: 'all', 'pay 0'", "The query of 'all' has changed":
-        revive(result, arguments={}), run_all(), result.refresh()
+        revive(result, arguments={}), run_all(raise_errors=False), result.refresh()
         assert result.state == State.DEAD
         assert problem in result.errors[-1].traceback
     revive(result, arguments={})
@@ -374,7 +383,13 @@ def test_an_early_message_does_not_let_a_step_of_its_name_start():
 def test_a_corrected_task_must_reach_the_tasks_that_it_has_called():
     scripted.func.body = lambda context, value: context.run(f"call {value}", price.using(run_after=3600).bind())
     result = scripted.enqueue(0)
-    run_all(), cancel(result), revive(result, arguments={"value": 1}), run_all(), result.refresh()
+    (
+        run_all(raise_errors=False),
+        cancel(result),
+        revive(result, arguments={"value": 1}),
+        run_all(raise_errors=False),
+        result.refresh(),
+    )
     assert "undone them: 'call 0'." in result.errors[-1].traceback
 
 
@@ -403,9 +418,9 @@ def test_accepting_one_missed_step_does_not_accept_another():
 
     scripted.func.body, names = body, "ab"
     result = scripted.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     for names, arguments in ("a", {"value": 1}), ("", {}):  # noqa: B007 - the function reads `names`
-        revive(result, arguments=arguments), run_all(), result.refresh()
+        revive(result, arguments=arguments), run_all(raise_errors=False), result.refresh()
     assert "undone them: 'a'." in result.errors[-1].traceback
     revive(result, arguments={})
     assert effects_after_run(result)[0] == State.COMPLETED
@@ -420,11 +435,11 @@ def test_a_query_that_differs_in_each_run_is_only_compared_across_a_correction(c
     Effect.objects.create()
     scripted.func.body, fixes = body, []
     result = scripted.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     if case == "position without a query":  # as the previous release has stored it
         sql.on("default")("UPDATE dhara_step SET value = (value::jsonb - 'query')::text WHERE kind = 'EACH'", {})
     if case == "begun later":
-        revive(result, arguments={"value": 1}), run_all()
+        revive(result, arguments={"value": 1}), run_all(raise_errors=False)
     fixes.append(True)
     revive(result, arguments={"same value": {"value": 0}, "position without a query": {"value": 1}}.get(case, {}))
     assert effects_after_run(result)[0] == State.COMPLETED
@@ -433,7 +448,7 @@ def test_a_query_that_differs_in_each_run_is_only_compared_across_a_correction(c
 
 def test_an_error_from_before_a_correction_cannot_be_accepted():
     result = check_out.enqueue("card", "DLH")
-    run_all(), revive(result, arguments={"method": "wallet"}), run_all()
+    run_all(raise_errors=False), revive(result, arguments={"method": "wallet"}), run_all(raise_errors=False)
     revive(result, arguments={"carrier": "DHL"}), cancel(result), revive(result, arguments={})
     assert effects_after_run(result) == (State.DEAD, ["reserve", "card"])
 
@@ -458,11 +473,11 @@ def test_a_corrected_task_need_not_come_to_a_wait_that_has_not_ended():
 @pytest.mark.parametrize("method", ["card", "wallet"])
 def test_a_retry_from_a_failure_lets_only_that_step_run_unchecked(method, is_one_change):
     result, arguments = ship_or_refund.enqueue("card", "DLH"), {"method": method, "carrier": "DHL"}
-    run_all()
+    run_all(raise_errors=False)
     if is_one_change:
         revive(result, arguments=arguments, from_step="ship")
     else:
-        revive(result, arguments=arguments), run_all(), revive(result, from_step="ship")
+        revive(result, arguments=arguments), run_all(raise_errors=False), revive(result, from_step="ship")
     shipped = ["ship"] if method == "card" else []
     assert effects_after_run(result, replay=True) == (State.DEAD, ["card", "refund", *shipped])
     result.refresh()
@@ -477,7 +492,7 @@ def invert(number, unit=None):
 
 
 def last_error(result):
-    run_all(), result.refresh()
+    run_all(raise_errors=False), result.refresh()
     assert result.state == State.DEAD
     return result.errors[-1].traceback
 
@@ -503,7 +518,7 @@ def test_the_values_of_other_calls_must_be_accepted(numbers, has_ended):
 
 
 @pytest.mark.parametrize(("is_answered", "state"), [(False, State.COMPLETED), (True, State.DEAD)])
-def test_a_correction_does_not_lead_past_an_answer_unnoticed(strict_replays, is_answered, state):
+def test_a_correction_does_not_lead_past_an_answer_unnoticed(is_answered, state):
     scripted.func.body = lambda context, value: (value < 1000 or context.receive("ok")) and context.step("pay", bool)
     result = scripted.enqueue(2000)
     run_all(), cancel(result), is_answered and send(result, "ok", False), revive(result, arguments={"value": 900})
@@ -514,7 +529,10 @@ def test_a_correction_does_not_lead_past_an_answer_unnoticed(strict_replays, is_
 def test_an_erased_task_is_not_compared():
     scripted.func.body = lambda context, value: context.run("call", invert.bind(1)) / value
     result = scripted.enqueue(0)
-    run_all(), Task.objects.exclude(pk=result.id).update(payload={"args": [], "kwargs": {}}, reason=ERASED)
+    (
+        run_all(raise_errors=False),
+        Task.objects.exclude(pk=result.id).update(payload={"args": [], "kwargs": {}}, reason=ERASED),
+    )
     revive(result, arguments={"value": 2})
     assert value_of(result) == 0.5
 
@@ -565,7 +583,7 @@ def test_new_times_of_sleeps_that_are_over_are_accepted_at_once(count):
 
     scripted.func.body = body
     result = scripted.enqueue(0)
-    run_all(skip_sleeps=True), revive(result, arguments={"value": 60})
+    run_all(skip_sleeps=True, raise_errors=False), revive(result, arguments={"value": 60})
     assert "has changed, but that sleep is over" in last_error(result)
     assert "skipped" not in last_error(result)
     revive(result, arguments={})
@@ -575,7 +593,7 @@ def test_new_times_of_sleeps_that_are_over_are_accepted_at_once(count):
 def test_the_original_and_the_corrected_call_are_both_duplicates():
     keyed = pay.using(idempotency_key="1")
     result = keyed.enqueue(Decimal(1), "EUD")
-    run_all()
+    run_all(raise_errors=False)
     revive(result, arguments={"currency": "EUR"})
     assert {keyed.enqueue(Decimal(1), currency).id for currency in ("EUD", "EUR")} == {result.id}
     with pytest.raises(IdempotencyConflict):
@@ -602,9 +620,9 @@ def test_limit_keys_and_unique_keys_follow_the_arguments():
 
 def test_a_newer_call_with_the_old_arguments_does_not_replace_a_corrected_task():
     result = fetch_rate.enqueue("EUD")
-    run_all()
+    run_all(raise_errors=False)
     fetch_rate.enqueue("EUD")
-    run_all()
+    run_all(raise_errors=False)
     revive(result, arguments={"currency": "EUR"})
     assert value_of(result) is None
 
@@ -613,7 +631,7 @@ def test_a_newer_call_with_the_old_arguments_does_not_replace_a_corrected_task()
 def test_the_result_of_another_task_is_kept_or_replaced():
     upstream = price.enqueue()
     kept, replaced = (pay.enqueue(upstream.as_argument(), "EUD") for _ in range(2))
-    run_all()
+    run_all(raise_errors=False)
     revive(kept, arguments={"currency": "EUR"})
     assert "ended" in Task.objects.get(pk=kept.id).payload  # an older worker would not convert the result
     assert value_of(kept) == "Decimal('9.90') "
@@ -634,7 +652,7 @@ def test_arguments_that_no_longer_fit_the_function_are_repaired():
     deleted, changed = weigh.enqueue(gone), weigh.enqueue(gone)
     gone.delete()
     Task.objects.filter(pk=changed.id).update(function=weigh_by_id.module_path, max_attempts=1)
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(ArgumentsError, match="parcel: The current value no longer fits"):
         revive(changed, arguments={})
     revive(deleted, arguments={"parcel": other})
@@ -712,9 +730,9 @@ def test_tasks_without_a_caller_or_a_function_cannot_be_corrected(monkeypatch):
 
 def test_the_history_keeps_no_redacted_or_erased_value(settings):
     result = pay.using(erase=True).enqueue(Decimal(1), currency="EUD", card="first")
-    run_all()
+    run_all(raise_errors=False)
     revive(result, arguments={"card": "second", "currency": "EUT"})
-    run_all()
+    run_all(raise_errors=False)
     settings.DHARA = REDACT
     revive(result, arguments={"card": "third", "currency": "EUR"})
     assert [changes for _, changes, _ in history(result.id)] == [

@@ -161,16 +161,14 @@ def test_the_retry_does_not_wait_for_the_locks_of_a_thread_that_hangs(crew, data
     )
 
 
-@pytest.mark.parametrize(
-    ("attempts", "option", "mark"), [(2, "off", "handled"), (1, "on", "handled"), (1, "off", "work")]
-)
-def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, database, tmp_path, attempts, option, mark):
-    crew.start(DHARA_STOP_LAST_ATTEMPT=option)
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, database, tmp_path, attempts):
+    crew.start()
     task = enqueue(outlasting.swallow, str(tmp_path), max_attempts=attempts)
     until(lambda: database.history(task) == ["TIMED_OUT"])
     (tmp_path / "go").touch()
     until((tmp_path / "ended").exists)
-    assert marks(database) == [mark] * 4
+    assert marks(database) == ["handled"] * 4
 
 
 @pytest.mark.parametrize("name", ["bill", "iterate", "leave_savepoint"])

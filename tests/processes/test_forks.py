@@ -18,7 +18,6 @@ from tests.support.processes import PROJECT, Crew
 
 pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
-NEW = {"DHARA_TEST_DEFAULTS": "1.2"}
 TASKS = """
 import os
 from django_dhara import task
@@ -61,7 +60,7 @@ DELAYS = {
 @pytest.fixture
 def probe(database, tmp_path):
     """Evaluates an expression in two children of a project, whose module of tasks runs `setup`."""
-    crew = Crew(tmp_path, database, tmp_path, DHARA_TEST_DB=database.parameters["dbname"], **NEW)
+    crew = Crew(tmp_path, database, tmp_path, DHARA_TEST_DB=database.parameters["dbname"])
 
     def probe(value, setup="", *, flags=("--processes", "1"), settings="", script="", **env):
         (tmp_path / "own_tasks.py").write_text(TASKS.format(setup=setup, value=value))
@@ -293,18 +292,13 @@ def test_forks_can_be_forced(probe):
     assert probe("LOADED_IN", setup, DHARA_START_METHOD="fork") == [probe.worker.pid] * 2
 
 
-@pytest.mark.parametrize(
-    ("env", "is_reached"),
-    [({}, True), ({"DHARA_START_METHOD": "spawn"}, True), ({"DHARA_TEST_DEFAULTS": "1.0"}, False)],
-    ids=["fork", "spawn", "1.0"],
-)
-def test_children_have_what_manage_py_has_set_up(probe, env, is_reached):
-    assert probe("hasattr(builtins, 'FROM_SCRIPT')", "import builtins", flags=[], **env) == [is_reached] * 2
+@pytest.mark.parametrize("env", [{}, {"DHARA_START_METHOD": "spawn"}], ids=["fork", "spawn"])
+def test_children_have_what_manage_py_has_set_up(probe, env):
+    assert probe("hasattr(builtins, 'FROM_SCRIPT')", "import builtins", flags=[], **env) == [True] * 2
 
 
-def test_children_run_manage_py_under_the_old_defaults_if_the_settings_need_it(probe):
-    assert probe("1", settings="FROM_SCRIPT", DHARA_TEST_DEFAULTS="1.0") == [1, 1]
-    assert "Set CHILDREN_RUN_SCRIPT" in probe.worker.log
+def test_children_start_if_the_settings_need_manage_py(probe):
+    assert probe("1", settings="FROM_SCRIPT", DHARA_START_METHOD="spawn") == [1, 1]
 
 
 def test_children_start_without_a_manage_py_that_can_only_run_once(probe):
@@ -313,7 +307,7 @@ def test_children_start_without_a_manage_py_that_can_only_run_once(probe):
 
 
 def test_a_worker_with_threads_has_no_preloaded_process_until_it_needs_a_child(crew, database):
-    worker = crew.start(**NEW)
+    worker = crew.start()
     database.add("count", "on a thread")
     assert (where(database, "on a thread"), preloaders_of(worker)) == (worker.pid, set())
     database.add("count", "suspect", lost=1)
@@ -326,7 +320,7 @@ def test_a_worker_with_threads_has_no_preloaded_process_until_it_needs_a_child(c
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_children_outlive_the_preloaded_process_and_are_still_supervised(crew, database, fault):
-    worker = crew.start("--processes", "2", **NEW)
+    worker = crew.start("--processes", "2")
     stuck = database.add("spin", "stuck", 600, timeout=3.0, max_attempts=1)
     crashing = database.add("nap", "crashing", 600, max_attempts=1)
     children = where(database, "stuck"), where(database, "crashing")
@@ -346,7 +340,7 @@ def test_children_outlive_the_preloaded_process_and_are_still_supervised(crew, d
 
 
 def test_the_preloaded_process_and_a_stuck_fork_die_with_their_worker(crew, database):
-    worker = crew.start("--processes", "1", **NEW)
+    worker = crew.start("--processes", "1")
     task = database.add("match", "(a+)+$", "a" * 60 + "b")
     until(lambda: database.states(task) == ["RUNNING"])
     [preloader], [child] = preloaders_of(worker), children_of(worker)
@@ -357,7 +351,7 @@ def test_the_preloaded_process_and_a_stuck_fork_die_with_their_worker(crew, data
 
 def test_the_memory_limit_counts_what_forks_share_only_once(crew, database):
     limit = 4 * int(crew.start("--queues", "other").megabytes)
-    worker = crew.start("--processes", "8", "--max-memory-mb", str(limit), **NEW)
+    worker = crew.start("--processes", "8", "--max-memory-mb", str(limit))
     until(lambda: len(children_of(worker)) == 8)
     task = database.add("nap", "measured meanwhile", 1)
     until(lambda: database.states(task) == ["COMPLETED"])

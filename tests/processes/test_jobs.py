@@ -12,7 +12,7 @@ from tests.app import large_jobs as app
 from tests.app.jobs import part as assemble
 from tests.support.polling import TIMEOUT, until
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("new_defaults")]
+pytestmark = pytest.mark.thorough
 
 #: The number of parts that each splitter adds.
 SIZE = 100
@@ -30,7 +30,7 @@ def count_parts():
 def start_splitting(crew, folder, parts, is_atomic):
     """Return a job once half of its splitters have completed, and two others and a part are waiting for the gate."""
     for flags in (), ("--processes", "1"):
-        crew.start(*flags, "--concurrency", "8", DHARA_TEST_DEFAULTS="1.2")
+        crew.start(*flags, "--concurrency", "8")
     job = chain(app.start.bind(str(folder), parts // SIZE, SIZE, is_atomic), assemble.bind())
     until(lambda: all((folder / name).exists() for name in ("before", "after", "part")))
     completed = tasks_of(app.split, app.split_atomically).filter(state="COMPLETED")

@@ -33,7 +33,7 @@ def test_the_log_and_sentry_get_one_report(crew, tmp_path, function, flags, atte
     for _ in range(20):
         function.enqueue()
     env = {} if attempts else {"DHARA_TEST_NO_ATTEMPTS": 1}
-    worker = crew.start(*flags, DHARA_TEST_DEFAULTS="1.2", DHARA_TEST_EVENTS=tmp_path / "events", **env)
+    worker = crew.start(*flags, DHARA_TEST_EVENTS=tmp_path / "events", **env)
     worker.says("ERROR", "keeps failing with builtins.NameError: the typo")
     until(lambda: crew.database.value("SELECT min(failures) FROM dhara_task") == 1)
     assert worker.stop() == 0

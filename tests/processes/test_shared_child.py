@@ -12,7 +12,7 @@ from tests.support.processes import PROJECT
 
 pytestmark = pytest.mark.thorough
 
-NEW = {"DHARA_TEST_DEFAULTS": "1.2", "DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.shared"]}'}
+MODULES = {"DHARA_TEST_SETTINGS": '{"TASK_MODULES": ["tests.app.shared"]}'}
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def add(database):
 
 @pytest.fixture
 def start(crew):
-    return lambda *flags, **env: crew.start(*flags, **NEW | env)
+    return lambda *flags, **env: crew.start(*flags, **MODULES | env)
 
 
 def mark(database, name):
@@ -40,7 +40,7 @@ def test_one_crashing_task_among_sixty_is_dead_and_the_others_complete(start, cr
     """It kills a worker, then the shared child, and from then on only its own child."""
     neighbors = [add("waits", "neighbor", lost=0, max_attempts=2) for _ in range(60)]
     poison = add("crashes", 60, lost=0, max_attempts=2)
-    crashed = crew.run("dhara_worker", **NEW)
+    crashed = crew.run("dhara_worker", **MODULES)
     assert crashed.ends() == -signal.SIGSEGV
     crew.rescue(crashed)
     database.rows('UPDATE dhara_task SET payload = \'{"args": [120], "kwargs": {}}\' WHERE id = %s', poison)

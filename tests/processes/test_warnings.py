@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.agreement.cases.open_transactions import aleave_open, leave_open
 from tests.app import repeating, warned
 from tests.app.models import Note
-from tests.defaults.rows.open_transactions import aleave_open, leave_open
 from tests.support.polling import until
 
 pytestmark = pytest.mark.thorough
@@ -13,7 +13,7 @@ MODULES = '{"TASK_MODULES": ["tests.app.repeating"]}'
 
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "children"])
-def test_a_worker_stores_warnings_before_it_exits(crew, database, commits, new_defaults, flags):
+def test_a_worker_stores_warnings_before_it_exits(crew, database, commits, flags):
     expected = [
         (warned.commit_early.enqueue(), "COMPLETED", ["transaction_ended"]),
         (warned.give.enqueue("object"), "COMPLETED", ["result_lost"]),
@@ -23,7 +23,7 @@ def test_a_worker_stores_warnings_before_it_exits(crew, database, commits, new_d
         (leave_open.enqueue(False), "COMPLETED", []),
         (warned.pay.enqueue(), "COMPLETED", ["failed_after_commit"]),
     ]
-    assert crew.run("dhara_worker", "--burst", *flags, DHARA_TEST_DEFAULTS="1.2").ends() == 0
+    assert crew.run("dhara_worker", "--burst", *flags).ends() == 0
     for result, state, kinds in expected:
         result.refresh()
         assert (result.state, [warning.kind for warning in result.warnings]) == (state, kinds), result
@@ -59,7 +59,7 @@ def test_a_retry_that_enqueues_again(crew, database, commits, flags):
     results += [repeating.enqueue_and.using(timeout=3).enqueue("hang"), repeating.aenqueue_and_fail.enqueue()]
     resumed, shared = repeating.enqueue_and.enqueue("checkpoint"), repeating.aenqueue_and_fail.enqueue()
     database.rows("UPDATE dhara_task SET lost = 1 WHERE id = %s", shared.id)
-    worker = crew.start(*flags, DHARA_TEST_DEFAULTS="1.2", DHARA_TEST_SETTINGS=MODULES)
+    worker = crew.start(*flags, DHARA_TEST_SETTINGS=MODULES)
     until(lambda: all(map(is_dead, [*results, resumed, shared])))
     assert worker.stop() == 0
     for result in *results, shared:
@@ -78,11 +78,10 @@ def test_a_retry_that_enqueues_again(crew, database, commits, flags):
     ],
     ids=["thread", "pool", "sync_to_async", "to_thread", "shared child"],
 )
-@pytest.mark.usefixtures("new_defaults")
 def test_a_query_that_is_refused_after_its_task_has_ended(crew, database, commits, tmp_path, function, helper, lost):
     result = function.enqueue(str(answer := tmp_path / "answer"), helper)
     database.rows("UPDATE dhara_task SET failures = 1, lost = %s WHERE id = %s", lost, result.id)
-    crew.start(DHARA_TEST_DEFAULTS="1.2", DHARA_TEST_SETTINGS=MODULES)
+    crew.start(DHARA_TEST_SETTINGS=MODULES)
     until(lambda: is_dead(result))
     assert kinds(result) == []
     answer.touch()

@@ -95,7 +95,7 @@ def test_a_task_that_waits_for_a_retry_is_running_and_reveals_nothing(any_backen
     result = fails_halfway.enqueue("secret")
     url = progress_url(result)
     assert seen(url) == ("waiting", None, None, 0)
-    run_one()
+    run_one(raise_errors=False)
     assert client.get(url).json() == {
         "status": "running",
         "finished": False,
@@ -113,7 +113,7 @@ def test_a_task_that_waits_for_a_retry_is_running_and_reveals_nothing(any_backen
 
 def test_the_message_is_shown_on_request_and_as_text(db):
     result = fails_halfway.enqueue("secret")
-    run_one()
+    run_one(raise_errors=False)
     html = tag(result, "show_message=True")
     assert "&lt;b&gt;resizing" in html
     assert not re.search("<b>|secret", html)
@@ -137,7 +137,7 @@ def test_a_batch_counts_its_members(any_backend):
 @pytest.mark.parametrize(("when", "status"), [("succeeded", "failed"), ("ended", "partial")])
 def test_a_batch_with_a_dead_member_ends_after_the_other_members(any_backend, when, status):
     url = progress_url(batch([charge.bind(), *[echo.bind()] * 11], then=echo.bind(), when=when))
-    run_one()
+    run_one(raise_errors=False)
     assert seen(url) == ("running", 1, 12, 1)
     run_all()
     assert seen(url) == (status, 12, 12, 1)
@@ -151,7 +151,7 @@ def test_a_batch_whose_handler_is_not_needed_has_succeeded(any_backend):
 
 def test_a_chain_fails_with_its_first_step(any_backend):
     url = progress_url(chain(charge.bind(), [echo.bind()] * 12, echo.bind()))
-    run_all()
+    run_all(raise_errors=False)
     assert seen(url) == ("failed", 1, 13, 1)
 
 
@@ -179,9 +179,7 @@ def test_a_task_shows_its_own_numbers_again_after_its_calls(any_backend):
     assert seen(url) == ("running", 3, 9, 0)
 
 
-def test_a_completed_task_whose_subtasks_were_canceled_is_canceled(
-    db, new_defaults, django_capture_on_commit_callbacks
-):
+def test_a_completed_task_whose_subtasks_were_canceled_is_canceled(db, django_capture_on_commit_callbacks):
     url = progress_url(job := split.enqueue(4))
     run_one(), run_one()
     with django_capture_on_commit_callbacks(execute=True):
@@ -198,7 +196,7 @@ def test_a_part_that_completes_after_the_closing_task_is_still_missing(db, monke
     calls = [grow.bind(1, "charge") if shape == "subtask" else charge.bind(), *[echo.bind()] * 11]
     job = batch(calls, then=(close_batch if shape == "admin action" else echo).bind(), when="ended")
     url = progress_url(echo.using(after=job).enqueue() if shape == "chain" else job)
-    run_all()
+    run_all(raise_errors=False)
     before = seen(url)
     Note.objects.create(), revive(Task.objects.get(state="DEAD")), run_all()
     assert (before[0], before[3], Task.objects.exclude(state="COMPLETED").count()) == ("partial", 1, 0)
@@ -207,7 +205,7 @@ def test_a_part_that_completes_after_the_closing_task_is_still_missing(db, monke
 
 def test_a_part_is_missing_from_a_step_that_has_run_before_it(db):
     job = batch([charge.bind()], then=assembles_and_waits.bind(), when="ended")
-    run_all()
+    run_all(raise_errors=False)
     Note.objects.create(), revive(Task.objects.get(state="DEAD")), run_all()
     send(job, "approved"), run_all()
     assert seen(progress_url(job)) == ("partial", 1, 1, 1)
@@ -217,7 +215,7 @@ def test_a_part_is_missing_from_a_step_that_has_run_before_it(db):
 def test_a_called_task_that_completes_after_its_caller_has_gone_on_is_still_missing(db, is_member):
     job = charges.enqueue(has_fallback=True)
     url = progress_url(echo.using(after=job).enqueue() if is_member else job)
-    run_all()
+    run_all(raise_errors=False)
     before = seen(url)
     Note.objects.create(), revive(Task.objects.get(state="DEAD")), run_all()
     assert (before[0], before[3], seen(url)) == ("partial", 1, before)
@@ -225,14 +223,14 @@ def test_a_called_task_that_completes_after_its_caller_has_gone_on_is_still_miss
 
 def test_a_called_task_that_is_retried_with_its_dead_caller_is_not_missing(db):
     job = charges.enqueue(has_fallback=False)
-    run_all()
+    run_all(raise_errors=False)
     Note.objects.create(), job.flow.revive(), run_all()
     assert seen(progress_url(job)) == ("succeeded", 2, 2, 0)
 
 
 def test_a_part_that_is_retried_before_the_closing_task_starts_is_not_missing(db):
     url = progress_url(batch([charge.using(priority=1).bind()], then=echo.bind(), when="ended"))
-    run_one()
+    run_one(raise_errors=False)
     Note.objects.create(), revive(Task.objects.get(state="DEAD")), run_all()
     assert seen(url) == ("succeeded", 1, 1, 0)
 
@@ -240,7 +238,7 @@ def test_a_part_that_is_retried_before_the_closing_task_starts_is_not_missing(db
 def test_the_status_follows_an_operator(db):
     charged = charge.enqueue()
     closing_task = echo.using(after=charged).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert (seen(progress_url(charged))[0], seen(progress_url(closing_task))[0]) == ("failed", "failed")
     Note.objects.create()
     revive(charged)

@@ -48,7 +48,7 @@ def test_the_generated_parts_are_up_to_date(generate):
 
 
 def test_every_option_has_a_description(generate):
-    reasons = generate.reasons(conf.TaskRules) | generate.reasons(conf.Options)
+    reasons = generate.reasons(conf.Options)
     assert [name for name, reason in reasons.items() if reason] == list(conf.OPTIONS)
 
 

@@ -523,7 +523,7 @@ def test_a_file_that_could_not_be_loaded_is_kept(uploader, tmp_path):
 
 
 @pytest.fixture
-def reader(transactional_db, new_defaults, load, settings, tmp_path, client):
+def reader(transactional_db, load, settings, tmp_path, client):
     """Each letter of an upload is a page. `reads` lists the pages that were sent to the API."""
     with connection.schema_editor() as editor:
         editor.create_model(Document), editor.create_model(Page)

@@ -1,10 +1,9 @@
-"""With the new defaults, retries last for hours, but end at a task's expiry or at its schedule's next slot."""
+"""Retries last for hours, but end at a task's expiry or at its schedule's next slot."""
 
 import pytest
 from django.db.models.functions import Now
 
 from django_dhara import Retry, command, every, revive, schedules, task
-from django_dhara.compat import task_backends
 from django_dhara.errors import ChildDied
 from django_dhara.models import Task
 from django_dhara.retry import NEVER, by_exception
@@ -14,7 +13,7 @@ from django_dhara.testing import fire, make_context, run_all, simulate_shutdown
 from tests.app.models import Effect
 from tests.support.flows import now
 
-pytestmark = pytest.mark.usefixtures("db", "new_defaults")
+pytestmark = pytest.mark.usefixtures("db")
 HOUR = 3600
 
 
@@ -111,17 +110,8 @@ def test_a_retry_that_is_claimed_after_the_expiry_does_not_start_until_it_is_rev
 @pytest.mark.parametrize(("expires_in", "outcome"), [(1.0, Failed), (-1.0, Discarded)])
 def test_a_child_that_has_died_may_have_stored_steps(expires_in, outcome):
     died = make_context(fails_in_a_replay)._run
-    died.claim.metadata = f'{{"dhara.options": {{"rules": {died.options.rules}}}}}'
     died.claim.expires_in, died.claim.lost, died.steps = expires_in, 1, None
     assert type(execution.outcome_for_exception(died, ChildDied())) is outcome
-
-
-def test_a_task_from_before_the_switch_has_no_deadline_and_accepts_a_long_base(settings):
-    settings.DHARA = {}
-    fails_hourly.using(expires=60).enqueue()
-    settings.DHARA = {"DEFAULTS": "1.2"}
-    settings.TASKS = {"default": task_backends["default"].params | {"OPTIONS": {"BACKOFF_BASE_SECONDS": 600}}}
-    assert run()[0].state == "PENDING"
 
 
 def test_max_lost_lets_a_task_with_one_attempt_start_again():

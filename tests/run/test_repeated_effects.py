@@ -56,7 +56,7 @@ def warnings_after(body, error=ValueError, **options):
         raise error
 
     result = enqueue(function, **options)
-    assert run_one().id == result.id
+    assert run_one(raise_errors=False).id == result.id
     result.refresh()
     assert {warning.kind for warning in result.warnings} <= {"enqueued_before_failure"}
     return [warning.message for warning in result.warnings]
@@ -173,7 +173,7 @@ def test_a_published_event():
 
 def test_an_atomic_task_commits_nothing_when_it_fails():
     result = enqueue_atomically.enqueue()
-    run_one()
+    run_one(raise_errors=False)
     result.refresh()
     assert (len(result.errors), result.warnings) == (1, ())
 

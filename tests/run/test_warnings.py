@@ -7,11 +7,11 @@ from django.db.backends.sqlite3.base import DatabaseWrapper
 from django_dhara import Discard, Retry, Snooze, revive
 from django_dhara.run.connections import isolation
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES
-from django_dhara.testing import run_all, run_one
+from django_dhara.testing import run_all
+from tests.agreement.cases.open_transactions import leave_open
 from tests.app import warned
 from tests.app.models import Note
 from tests.app.tasks import add
-from tests.defaults.rows.open_transactions import leave_open
 from tests.support.durable_runs import enqueue
 
 pytestmark = pytest.mark.thorough
@@ -26,7 +26,7 @@ def either(request, db):
 
 
 def kinds(result):
-    run_all(skip_sleeps=True)
+    run_all(skip_sleeps=True, raise_errors=False)
     result.refresh()
     return [warning.kind for warning in result.warnings]
 
@@ -103,12 +103,6 @@ def test_a_dropped_callback_counts_as_a_lost_write(commits):
 def test_a_rollback_is_expected_after_a_failure_but_not_after_a_snooze(commits):
     assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, fails=True)) == []
     assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, snoozes=True)) == ["writes_lost"]
-
-
-def test_a_task_from_before_the_switch_only_gets_a_warning(db, request):
-    leave_open.enqueue(True)
-    request.getfixturevalue("new_defaults")
-    assert run_one().state == "COMPLETED"
 
 
 @pytest.mark.parametrize("loses", [True, False])

@@ -27,7 +27,7 @@ def track(parcel: Parcel):
 def run_next_slot():
     """Return the number of tasks that the slot started."""
     started = fire_all("parcel", until=schedules.get("parcel").next_slot)
-    run_all()
+    run_all(raise_errors=False)
     return len(started)
 
 
@@ -58,7 +58,7 @@ def test_it_continues_with_new_arguments(key):
 def test_it_continues_once_the_row_is_restored_and_the_task_is_retried(key):
     Parcel.objects.create(pk=key, owner="Ann")
     revive(Task.objects.get().id)
-    run_all()
+    run_all(raise_errors=False)
     assert Task.objects.get().state == "DEAD"  # for another reason, which does not stop a schedule
     assert (run_next_slot(), run_next_slot()) == (1, 1)
 

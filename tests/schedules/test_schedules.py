@@ -104,7 +104,7 @@ def test_a_task_uses_the_options_of_its_call_before_those_of_its_function(db):
     row = Task.objects.get(function=by_django.module_path)
     assert (row.queue, row.priority) == (by_django.queue_name, by_django.priority)
     row = Task.objects.get(function=add.module_path)
-    assert (row.queue, row.priority, row.metadata["a"], row.max_attempts) == ("mail", 7, 1, 5)
+    assert (row.queue, row.priority, row.metadata["a"], row.max_attempts) == ("mail", 7, 1, 20)
 
 
 # ------------------------------------------------------------------------------------------------- changing a schedule

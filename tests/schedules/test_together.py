@@ -389,4 +389,4 @@ def test_a_schedule_that_cannot_be_stored_does_not_fail_the_api_for_the_others(r
 def test_run_now_starts_a_task_whose_limit_key_cannot_be_computed(db):
     hourly(book.bind(0))
     schedules.run_now("hourly")
-    assert "ZeroDivisionError" in run_one().errors[0].exception_class_path
+    assert "ZeroDivisionError" in run_one(raise_errors=False).errors[0].exception_class_path

@@ -15,7 +15,6 @@ import venv
 from pathlib import Path
 
 import pytest
-from django_dhara.conf.defaults import RULES
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
@@ -117,12 +116,3 @@ def test_the_types_do_not_depend_on_django_stubs_or_django_tasks(tmp_path):
     shutil.copy(HERE / "uses.py", tmp_path)
     errors = pyright(tmp_path, tmp_path / ".venv/bin/python")
     assert_only_wrong_uses_are_reported(errors, WRONG)
-
-
-def test_a_rule_cannot_be_read_from_the_options(tmp_path):
-    lines = ["from django_dhara.conf import Options", "options: Options"]
-    lines += [f"options.{owner}{rule}" for rule in RULES for owner in ("", "new_task_rules.")]
-    (path := tmp_path / "rules.py").write_text("\n".join(lines))
-    command = [sys.executable, "-m", "mypy", path]
-    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    assert re.findall(r'error: "(\w+)" has no attribute "(\w+)"', output) == [("Options", rule) for rule in RULES]

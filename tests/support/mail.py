@@ -56,7 +56,7 @@ def send(to=("ann@example.com",), subject="Hello", body="The secret link"):
 def run_once():
     """Run the only task once, even if it is waiting for a retry, and return its row."""
     Row.objects.update(run_at=Row.objects.get().enqueued_at)
-    run_all()
+    run_all(raise_errors=False)
     return Row.objects.get()
 
 

@@ -483,7 +483,7 @@ def test_a_successful_task(db):
 @pytest.mark.versions
 def test_a_failed_attempt_waits_for_its_retry(db):
     result = fail.enqueue("first")
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert (result.status, result.state, result.finished_at) == (TaskResultStatus.READY, State.PENDING, None)
     assert not result.is_finished
@@ -502,7 +502,7 @@ def test_a_dead_task(db):
     result = fail.enqueue()
     starts = []
     for _ in range(3):
-        run_one()
+        run_one(raise_errors=False)
         result.refresh()
         starts.append(result.last_attempted_at)
         make_due()
@@ -531,7 +531,7 @@ def test_a_success_keeps_the_errors_of_its_earlier_attempts(db):
 )
 def test_discard_retry_and_snooze_set_the_state_and_errors(db, how, state, errors):
     result = end.enqueue(how)
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert (result.state, result.attempts, len(result.errors), len(result.worker_ids)) == (
         state,
@@ -680,7 +680,7 @@ def test_the_signals_of_a_success(db):
 def test_task_started_is_sent_for_every_attempt_and_task_finished_once(db):
     with heard(*DJANGOS, *OURS) as told:
         result = fail.enqueue()
-        run_all(include_scheduled=True)
+        run_all(include_scheduled=True, raise_errors=False)
     retried = ["started", "failed", "retried"]
     assert names(told) == ["enqueued", *retried, *retried, "started", "failed", "finished"]
     last = told[-1][2]["task_result"]
@@ -786,9 +786,9 @@ def test_an_on_commit_callback_that_raises_changes_nothing(transactional_db):
 def test_only_the_final_failure_is_logged_as_an_error_with_a_traceback(db, caplog):
     caplog.set_level(logging.DEBUG, PACKAGE)
     result = fail.enqueue("the reason")
-    run_one()
+    run_one(raise_errors=False)
     assert [record.levelname for record in caplog.records if record.name == PACKAGE] == ["DEBUG", "INFO"]
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     errors = [record for record in caplog.records if record.name == PACKAGE and record.levelno >= logging.WARNING]
     [error] = errors
     assert error.levelname == "ERROR"
@@ -882,7 +882,7 @@ def test_tasks_and_results_can_be_pickled(db):
         assert type(again) is Task
         assert all(getattr(again, f.name) == getattr(each, f.name) for f in dataclasses.fields(Task))
     result = fail.enqueue("x")
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     result.refresh()
     again = pickle.loads(pickle.dumps(result))
     assert again == result

@@ -99,9 +99,9 @@ def test_1_task_finished_and_the_error_line_that_mails_admins_come_at_the_end_on
 
     listen(task_finished, receiver)
     fail.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert (told, errors()) == ([], [])
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (told, errors()) == ([State.DEAD], [PACKAGE])
     cancel(add.enqueue(1).id)
     assert (told, errors()) == ([State.DEAD], [PACKAGE])
@@ -178,7 +178,7 @@ def test_5_a_task_with_a_missing_function_is_readable_and_stays_pending(db):
     assert (result.task.module_path, result.task.name, result.args) == ("shop.gone.send", "send", [1])
     with pytest.raises(LookupError, match="does not exist in this process"):
         result.task.call()
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert (result.state, result.attempts) == (State.PENDING, 0)
 
@@ -192,7 +192,7 @@ def test_5_a_module_that_cannot_be_imported_is_a_failed_attempt(db, monkeypatch)
 
     monkeypatch.setattr(sys, "meta_path", [Finder, *sys.meta_path])
     row = a_task(function="broken_module.send", max_attempts=1)
-    run_all()
+    run_all(raise_errors=False)
     result = task_backends["default"].get_result(str(row.id))
     assert (result.state, result.errors[0].exception_class) == (State.DEAD, RuntimeError)
 
@@ -201,7 +201,7 @@ def test_5_a_module_that_cannot_be_imported_is_a_failed_attempt(db, monkeypatch)
 @pytest.mark.parametrize("path", ["not_a_task", "sys", "Row"])
 def test_5_an_object_that_is_not_a_task_is_never_called(db, path):
     row = a_task(function=f"{__name__}.{path}")
-    run_all()
+    run_all(raise_errors=False)
     row.refresh_from_db()
     assert (row.state, row.failures) == (State.PENDING, 0)
 
@@ -266,7 +266,7 @@ def test_10_a_task_of_another_backend_can_be_sent_to_ours(db):
         assert not isinstance(foreign, Task)
         result = foreign.using(backend="default").enqueue(1)
         row = Row.objects.get(id=result.id)
-        assert (row.backend, row.max_attempts, row.timeout) == ("default", 5, None)
+        assert (row.backend, row.max_attempts, row.timeout) == ("default", 20, None)
         [done] = run_all()
         assert done.return_value == 3
 
@@ -277,7 +277,7 @@ def test_11_tasks_run_in_a_test_case_without_harm_to_its_transaction(db):
     session = connection.connection
     add.enqueue(1)
     fail.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert connection.connection is session
     assert connection.in_atomic_block
     assert Row.objects.count() == 2
@@ -343,7 +343,7 @@ def test_14_long_names_fit(db):
 @pytest.mark.versions
 def test_15_a_dead_task_can_be_retried_in_place_or_run_again_as_a_new_one(db):
     dead = fail.enqueue("x")
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     dead.refresh()
     assert dead.is_finished
     again = dead.task.enqueue(*dead.args, **dead.kwargs)

@@ -73,7 +73,7 @@ def test_hooks_carry_what_the_caller_knows_into_the_run(configure, function):
 def test_the_metadata_of_a_call_wins_and_a_hook_that_raises_fails_the_run(configure):
     configure(HOOKS="tests.app.hooked.Tenant")
     hooked.whose.using(metadata={"tenant": "gone"}, max_attempts=1).enqueue()
-    assert [each.errors[0].exception_class_path for each in run_all()] == ["builtins.LookupError"]
+    assert [each.errors[0].exception_class_path for each in run_all(raise_errors=False)] == ["builtins.LookupError"]
 
 
 def test_hooks_add_no_caller_metadata_to_scheduled_tasks(configure):
@@ -172,7 +172,7 @@ def test_a_wrong_option_is_refused(options, told):
 def test_a_lost_run_does_not_count_toward_max_attempts():
     task(takes_context=True, max_attempts=2)(tell_last).enqueue()
     Task.objects.update(lost=3)
-    [result] = run_all(include_scheduled=True)
+    [result] = run_all(include_scheduled=True, raise_errors=False)
     assert [error.traceback.split()[-1] for error in result.errors] == ["False", "True"]
 
 
@@ -195,7 +195,7 @@ def test_tasks_of_schedules_and_followers_have_that_budget_too():
     fire(first)
     Task.objects.update(function="old")
     run_all()
-    assert [row.metadata["dhara.options"] for row in Task.objects.all()] == [{"max_lost": 1}] * 2
+    assert [row.metadata["dhara.options"]["max_lost"] for row in Task.objects.all()] == [1, 1]
 
 
 @pytest.mark.parametrize("stored", [5, {"max_lost": "x", "soft_timeout": "x"}, {"max_lost": [], "soft_timeout": -1}])
@@ -211,7 +211,7 @@ def test_malformed_options_in_a_row_stop_nothing(stored):
 @pytest.mark.parametrize("name", ["hidden_coroutine", "generator", "atomic_generator", "async_generator"])
 def test_a_function_whose_body_did_not_run_is_not_completed(name):
     getattr(leaky, name).enqueue()
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     assert (result.state, result.attempts) == ("DEAD", 1)
     assert f"The body of tests.app.leaky.{name} did not run" in result.errors[0].traceback
 
@@ -221,7 +221,7 @@ def test_a_function_whose_body_did_not_run_is_not_completed(name):
 
 def test_a_soft_timeout_of_one_call_fails_its_run():
     task(name="sleep")(sleep).using(soft_timeout=0.01, max_attempts=1).enqueue()
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     assert "SoftTimeout: the function has exceeded" in result.errors[0].traceback
 
 

@@ -225,7 +225,7 @@ def test_tasks_that_a_task_starts_stay_in_its_shard(each_backend):
 
 def test_a_durable_task_cannot_call_a_task_of_another_shard():
     sharded.delegate.enqueue("us:a", "eu:b")
-    [result] = testing.run_all()
+    [result] = testing.run_all(raise_errors=False)
     assert result.state == "DEAD"
     assert "can only call tasks of the backend 'us', not 'eu'" in result.errors[0].traceback
 
@@ -382,7 +382,10 @@ def test_a_follower_stays_in_the_shard_of_the_task_that_has_ended(each_backend, 
     dhara.on(sharded.fail, "dead")(work)
     assert [id_ for id_, _ in errors() if id_ == "dhara.E013"] == []
     sharded.fail.enqueue("us:a")
-    assert [(result.backend, result.state) for result in testing.run_all()] == [("us", "DEAD"), ("us", "COMPLETED")]
+    assert [(result.backend, result.state) for result in testing.run_all(raise_errors=False)] == [
+        ("us", "DEAD"),
+        ("us", "COMPLETED"),
+    ]
 
 
 def test_a_follower_in_a_single_shard_is_reported(subscriptions):

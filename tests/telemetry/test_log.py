@@ -103,7 +103,7 @@ def test_the_text_of_an_event_takes_its_fields(event, caplog):
 def test_a_record_has_its_event_and_its_fields(db, caplog):
     caplog.set_level(logging.DEBUG, "django_dhara")
     tasks.fail.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     [record] = [record for record in caplog.records if getattr(record, "dhara_event", "") == "run.failed"]
     assert (record.name, record.levelname) == ("django_dhara", "INFO")
     assert (record.dhara_function, record.dhara_queue, record.dhara_attempt) == ("tests.app.tasks.fail", "default", 1)
@@ -232,7 +232,7 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
         settings.INSTALLED_APPS = [*settings.INSTALLED_APPS]  # Django calls ready() of each app again
     for _ in range(20):
         tasks.fail.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     dead = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert {record.name for record in dead} == {DJANGOS_LOGGER}
     assert {record.dhara_event for record in dead} == {"task.dead"}
@@ -243,7 +243,7 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
 
 def test_a_task_that_died_without_an_exception_has_no_empty_traceback(db, caplog):
     result = tasks.fail.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     caplog.clear()
     task_finished.send(DharaBackend, task_result=result)  # as after a rescue
@@ -256,7 +256,7 @@ def test_every_failure_is_logged_outside_a_worker(db, caplog):
     signals.summaries_enabled.clear()
     for _ in range(2):
         tasks.fail.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert sum(bool(record.exc_info) for record in caplog.records) == 2
     assert sum(getattr(record, "dhara_event", "") == "run.failed" for record in caplog.records) == 2
 
@@ -271,7 +271,7 @@ def test_a_receiver_still_sees_the_exception_of_each(db):
     try:
         for _ in range(2):
             tasks.fail.using(max_attempts=1).enqueue()
-        run_all()
+        run_all(raise_errors=False)
     finally:
         task_finished.disconnect(receiver)
     assert seen == [ValueError, ValueError]

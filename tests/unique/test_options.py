@@ -115,7 +115,7 @@ def test_a_retry_runs_while_the_newer_call_has_not_started(any_backend):
 
 def test_a_revived_task_stays_replaced_after_the_newer_one_was_pruned_but_a_copy_runs(db):
     first = export.enqueue(7, version=1, failure="discard")
-    run_one()
+    run_one(raise_errors=False)
     newer = export.enqueue(7, version=2)
     run_one()
     change("delete", [to_task_id(newer)], database="default")
@@ -128,7 +128,7 @@ def test_a_revived_task_stays_replaced_after_the_newer_one_was_pruned_but_a_copy
 
 def test_a_copy_does_not_cancel_a_newer_call(db):
     first = export.enqueue(7, version=1, failure="discard")
-    run_one()
+    run_one(raise_errors=False)
     export.using(run_after=HOUR).enqueue(7, version=2)
     change("copy", [to_task_id(first)], database="default")
     run_all(include_scheduled=True)

@@ -96,11 +96,11 @@ def refusals(e):
 
 
 def refused_keys(e):
-    """I9: a call raises `KeyCanceled` only with `REFUSE_CANCELED_KEYS`, and only if its key's task is CANCELED."""
+    """I9: a call raises `KeyCanceled` only if its key's task is CANCELED."""
     calls = _keyed_calls(e)
     for event in refusals(e):
         is_canceled = any(_may_be_canceled(e, id_, call["t"], event["t"]) for call, id_ in calls[event["op"]])
-        if not (e.limits.refuses_canceled_keys and is_canceled):
+        if not is_canceled:
             yield Violation("I9", f"{event['op']} got KeyCanceled without a reason", (event, *calls[event["op"]]))
 
 
@@ -118,9 +118,7 @@ def _may_be_canceled(e, id_, since, until):
 
 
 def accepted_keys(e):
-    """I9: with `REFUSE_CANCELED_KEYS`, no call gets a task that was CANCELED during the whole call."""
-    if not e.limits.refuses_canceled_keys:
-        return
+    """I9: no call gets a task that was CANCELED during the whole call."""
     calls, cancels = _keyed_calls(e), defaultdict(list)
     for event in e.of("cancel"):
         if event["answer"] == "canceled":

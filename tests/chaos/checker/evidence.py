@@ -98,7 +98,6 @@ class Limits:
         handover: the time allowed until a task that a stopping worker has requeued is claimed again.
         few: waits are not compared while fewer processes than this run functions.
         calm_share: the factor by which poison tasks may increase the p99 wait of other tasks.
-        refuses_canceled_keys: whether `REFUSE_CANCELED_KEYS` is on.
     """
 
     lease: float = 2.0
@@ -117,7 +116,6 @@ class Limits:
     handover: float = 2.0
     calm_share: float = 2.0
     few: int = 1
-    refuses_canceled_keys: bool = True
 
 
 @dataclass

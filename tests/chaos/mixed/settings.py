@@ -18,7 +18,7 @@ MIDDLEWARE, TEMPLATES, ROOT_URLCONF = [], [], None
 if os.environ["CHAOS_ROLE"].startswith("operator"):  # the system checks of a worker would import the API
     ROOT_URLCONF = "django_dhara.api.urls"
 TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
-TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5, "STRICT_REPLAYS": True}
+TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}
 TASKS["default"]["OPTIONS"] |= {"REPORT_AFTER_FAILURES": 1}
 if tenancy.HAS_HOOK:
     TASKS["default"]["OPTIONS"] |= {"HOOKS": ["django_dhara.contrib.tenants.Tenant"]}
@@ -39,7 +39,7 @@ TASKS["regions"] = {
 }
 
 DHARA = {"ALERT_LEVEL": "note", "ALERT_CHECK_SECONDS": 2, "ALERT_AFTER_SECONDS": 0, "ALERT_CLEAR_SECONDS": 0}
-DHARA |= {"DEFAULTS": Plan.here().defaults, "ENVIRONMENT": "chaos"}
+DHARA |= {"ENVIRONMENT": "chaos"}
 
 _MAIL = mail_settings(Plan.here().smtp_port)
 _MAIL.setdefault("DHARA_EMAIL", {})["backoff"] = exponential(base=0.2, cap=0.5)

@@ -468,7 +468,7 @@ def test_a_task_class_knows_its_app(app, echo):
 
 def test_the_error_of_a_pydantic_task_explains_why_it_got_a_dict(app):
     result = app.task(pydantic=True)(lambda order: order.total).delay({"total": 1})
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(
         AttributeError, match=r"no attribute 'total'.*pydantic=True option is not supported.*validate it"
     ):

@@ -54,7 +54,7 @@ def test_a_flow_has_the_same_result_when_enqueued_used_as_a_replacement_or_run_e
 def test_a_failed_step_fails_the_later_steps(echo, fail, either_backend):
     result = (group(fail.s(), *[echo.s()] * 10) | echo.si() | echo.s()).delay()
     assert result.state == "PENDING"
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(ValueError, match="no stock"):
         AsyncResult(result.id).get(timeout=5)
     members = result.parent.parent
@@ -63,7 +63,7 @@ def test_a_failed_step_fails_the_later_steps(echo, fail, either_backend):
 
 def test_a_chain_goes_on_when_its_dead_step_is_retried(echo, fail):
     result = (fail.s() | echo.s()).delay()
-    run_all()
+    run_all(raise_errors=False)
     revive(result.parent.native)
     with mock.patch.object(fail, "run", return_value=5):
         run_all()
@@ -129,7 +129,7 @@ def test_a_unique_task_can_retry_with_other_arguments(app):
 def test_reading_a_result_that_could_not_be_stored_raises(app, echo, either_backend):
     odd = app.task(name="odd")(lambda: 1j)
     taker, ignorer = (odd.s() | echo.s()).delay(), (odd.s() | echo.si(7)).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (taker.parent.state, taker.state, ignorer.get()) == ("SUCCESS", "FAILURE", 7)
     for read in (taker.parent.get, lambda: taker.parent.result, taker.get):
         with pytest.raises(Exception, match=r"could not be stored.*complex"):
@@ -193,7 +193,7 @@ def test_a_replacement_takes_over_the_id(app):
 
 def test_an_empty_chain_cannot_replace_a_task(app):
     result = app.task(bind=True)(lambda self: self.replace(chain())).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert "Cannot replace a task with an empty chain" in str(result.result)
 
 
@@ -251,7 +251,7 @@ def test_a_member_of_a_header_has_no_chain_to_stop(app, echo):
 def test_the_steps_of_a_running_chain_cannot_be_edited(app, echo, change):
     edit = app.task(bind=True)(lambda self: change(self.request.chain, echo.s()) and None)
     result = (edit.s() | echo.s() | echo.s()).delay()
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(NotSupported, match=r"use self\.replace\(\)"):
         result.get()
 

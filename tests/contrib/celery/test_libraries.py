@@ -189,7 +189,7 @@ def schemas(app, either_backend, monkeypatch):
 
 def run_in_acme(flow):
     flow.apply_async(headers={"_schema_name": "acme"})
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
 
 
 @pytest.mark.parametrize("options", [{}, {"atomic": True}, {"erase": True}])

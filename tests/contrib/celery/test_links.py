@@ -45,7 +45,7 @@ def test_on_success_callbacks_get_the_result_and_errbacks_do_not_run(add, tell, 
 
 def test_an_errback_gets_the_id_or_the_exception(fail, tell, report, heard, either_backend):
     fail.apply_async((7,), task_id="mine", link=tell.si("done"), link_error=[tell.s(), report.s()])
-    run_all()
+    run_all(raise_errors=False)
     (request, error, traceback), id_ = heard
     assert (id_, request.id, request.task, request.args, repr(error)) == (
         "mine",
@@ -63,14 +63,14 @@ def test_only_the_failed_task_signals_its_outcome(app, heard, raises):
         signal.connect(lambda sender, **named: heard.append(sender.name))
     errback = app.task(name="errback")(lambda request, exc, traceback: 1 / (not raises))
     app.task(name="fails")(lambda: 1 / 0).apply_async(link_error=errback.s())
-    run_all()
+    run_all(raise_errors=False)
     assert Row.objects.get(function="celery.errback").state == ("DEAD" if raises else "COMPLETED")
     assert heard == ["fails"]
 
 
 def test_an_errback_counts_as_a_failure_handler(fail, tell):
     fail.apply_async((7,), link=tell.si("done"), link_error=tell.s())
-    run_all()
+    run_all(raise_errors=False)
     handlers = failure_handlers("default", [Row.objects.get(state="DEAD").id])
     assert [handler.function for handler in handlers.tasks] == ["celery.errback"]
 
@@ -113,14 +113,14 @@ def test_a_flows_errback_is_called_the_expected_number_of_times(echo, fail, tell
     build, count = FLOWS[flow]
     linked = build(echo.si(), fail.si()).on_error(tell.s())
     signature(json.loads(json.dumps(linked))).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (len(heard), len(set(heard))) == (count, count)
 
 
 def test_a_setting_gives_the_errback_of_a_chord_to_its_header_too(app, echo, fail, tell, heard):
     app.conf.task_allow_error_cb_on_chord_header = True
     chord([fail.s(), fail.s()], echo.s()).on_error(tell.si("failed")).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == ["failed"] * 3
 
 
@@ -130,7 +130,7 @@ def test_the_errback_of_a_body_waits_for_the_whole_header(echo, fail, report, he
     result = chord(
         [fail.s(), echo.s() | echo.s().set(countdown=countdown), fail.s() | echo.s()], echo.s().on_error(report.s())
     )()
-    run_all(at=timedelta(seconds=2))
+    run_all(at=timedelta(seconds=2), raise_errors=False)
     assert (result.state, heard) == ("PENDING", [])
     run_all(at=timedelta(hours=2))
     [(request, error, _)] = heard
@@ -155,7 +155,7 @@ def test_links_wait_for_retries_and_replacements(app, add, fail, tell, heard):
 
     hop.apply_async([add.s(1, 2) | add.s(3)], link=tell.s(), link_error=tell.si("never"))
     failed = hop.apply_async([fail.s()], link=tell.si("never"), link_error=tell.s())
-    run_all()
+    run_all(raise_errors=False)
     assert Counter(heard) == Counter([6, failed.id])
 
 
@@ -164,14 +164,14 @@ def test_the_links_of_a_call_are_added_to_those_of_a_chord(echo, fail, tell, hea
         flow = chord([member], echo.s()).on_error(tell.si("own errback"))
         flow.link(tell.si("own callback"))
         flow.apply_async(link=tell.si("callback"), link_error=tell.si("errback"))
-    run_all()
+    run_all(raise_errors=False)
     assert sorted(heard) == ["callback", "errback", "own callback", "own errback"]
 
 
 def test_a_task_that_a_group_has_replaced_fails_like_the_body_of_a_chord(app, echo, fail, report, heard):
     swap = app.task(name="swap", bind=True)(lambda self: self.replace(group(fail.s(), echo.s())))
     result = swap.apply_async(link_error=report.s())
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     [(request, error, _)] = heard
     assert (request.id, type(error), type(error.__cause__)) == (result.id, ChordError, ValueError)
 
@@ -184,12 +184,12 @@ def test_a_task_can_drop_its_links(app, tell, heard):
 
     for number in (0, 1):
         alone.apply_async([number], link=tell.s(), link_error=tell.s())
-    assert (len(run_all()), heard) == (2, [])
+    assert (len(run_all(raise_errors=False)), heard) == (2, [])
 
 
 def test_an_errback_runs_although_its_task_was_revived_in_the_meantime(app, fail, report, heard):
     result = fail.apply_async(link_error=report.s())
-    run_one()
+    run_one(raise_errors=False)
     revive(result.native)
     Row.objects.filter(function="fail").update(run_at=result.native.enqueued_at + timedelta(days=1))
     run_all()
@@ -200,7 +200,7 @@ def test_an_errback_runs_although_its_task_was_revived_in_the_meantime(app, fail
 def test_an_errback_is_called_in_the_queue_and_with_the_headers_of_its_task(app, fail, heard):
     signals.task_prerun.connect(lambda task, **named: heard.append((task.name, task.request.tenant)))
     fail.apply_async(queue="far", headers={"tenant": "acme"}, link_error=app.task(lambda *failure: None).s())
-    run_all(queues=["far"])
+    run_all(queues=["far"], raise_errors=False)
     assert heard == [("fail", "acme"), ("celery.errback", "acme")]
 
 
@@ -235,13 +235,13 @@ def test_redaction_hides_the_calls_inside_built_in_tasks(settings, name):
 )
 def test_an_errback_that_is_attached_at_two_levels_runs_once(fail, add, tell, heard, send):
     send(fail.si(), add.si(1, 2), lambda: tell.si("refund"))
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert heard == ["refund"]
 
 
 def test_a_chord_does_not_fail_before_its_whole_header_has_ended(fail, add, either_backend):
     result = chord([fail.si(), add.si(1, 2).set(countdown=60)], add.si(3, 4)).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (result.parent[0].state, result.state) == ("FAILURE", "PENDING")
     with pytest.raises(ValueError, match="no stock"):
         result.get(timeout=0)
@@ -259,7 +259,7 @@ def test_forget_deletes_the_earlier_steps_too(add, echo):
 @pytest.mark.parametrize("is_last", [False, True])
 def test_forget_does_not_keep_an_errback_from_running(fail, echo, tell, heard, is_last):
     result = chain(fail.si(), *[echo.s()] * (not is_last)).apply_async(link_error=tell.si("refund"))
-    run_one()
+    run_one(raise_errors=False)
     result.forget()
     run_all()
     assert heard == ["refund"]
@@ -281,7 +281,7 @@ def moves_on(app, fail, request):
 @pytest.mark.parametrize("flow", [chord, lambda header, body: header[0] | body], ids=["chord", "chain"])
 def test_an_errback_runs_if_an_earlier_step_fails_in_a_new_row(moves_on, add, echo, tell, heard, flow, either_backend):
     result = flow([moves_on.s(), add.s(1, 2)], echo.s()).apply_async(link_error=tell.si("refund"))
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (result.state, result.args, heard) == ("FAILURE", [], ["refund"])
 
 

@@ -34,13 +34,13 @@ def test_a_failed_step_shows_the_result_that_it_got(app, either_backend, echo, f
     flow = chord([echo.s(ORDER)], fail.s("own")) if is_group else echo.s(ORDER) | fail.s("own")
     result = flow.on_error(app.signature("errback")).delay()
     assert result.args == ["own"]
-    run_all()
+    run_all(raise_errors=False)
     assert repr(seen_by_errback) == repr([result.args]) == repr([[[ORDER] if is_group else ORDER, "own"]])
 
 
 def test_a_step_that_never_got_a_result_shows_only_its_own_arguments(app, either_backend, echo, fail, seen_by_errback):
     result = chord([echo.s(1), fail.s()], fail.s(ORDER)).on_error(app.signature("errback")).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert seen_by_errback == [result.args] == [[ORDER]]
 
 
@@ -441,9 +441,9 @@ def test_a_task_that_enqueues_itself_under_its_own_id_has_the_result_of_the_last
         return f"{left} left"
 
     result = poll.delay(2)
-    run_one()
+    run_one(raise_errors=False)
     assert result.state == "PENDING"
-    run_all()
+    run_all(raise_errors=False)
     assert result.get() == "0 left"
 
 
@@ -453,7 +453,7 @@ def test_a_retry_that_is_raised_directly_obeys_the_limit_and_the_delay(app, db):
         raise Retry("not ready", when=when)
 
     limited, delayed = hook.delay(0), hook.delay(None)
-    assert len(run_all()) == 3
+    assert len(run_all(raise_errors=False)) == 3
     assert (type(limited.result), delayed.state) == (hook.MaxRetriesExceededError, "RETRY")
 
 
@@ -461,7 +461,7 @@ def test_a_retry_that_is_raised_directly_obeys_the_limit_and_the_delay(app, db):
 def test_a_retry_in_a_task_that_is_called_as_a_function_does_not_repeat_its_caller(app, db, options):
     push = app.task(bind=True, name="push")(lambda self: self.retry(countdown=0))
     result = app.task(name="checkout", default_retry_delay=0, **options)(lambda: push()).delay()
-    assert (len(run_all(include_scheduled=True)), result.state) == (1, "FAILURE")
+    assert (len(run_all(include_scheduled=True, raise_errors=False)), result.state) == (1, "FAILURE")
     assert "push was called directly" in str(result.result)
 
 
@@ -471,7 +471,7 @@ def test_a_retry_that_is_raised_before_the_start_obeys_the_limit(app, db):
             raise Retry("not ready", when=0)
 
     result = app.task(base=Waiting, max_retries=1)(lambda: None).delay()
-    assert (len(run_all()), result.state) == (2, "FAILURE")
+    assert (len(run_all(raise_errors=False)), result.state) == (2, "FAILURE")
 
 
 def test_an_ignored_retry_that_apply_async_runs_itself_ends_the_chain(app, echo, db):

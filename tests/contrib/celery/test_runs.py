@@ -26,7 +26,7 @@ from django_dhara.operate.transitions import revive_all
 from django_dhara.run.stops import Stop
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
-from tests.defaults.rows.open_transactions import leave_open
+from tests.agreement.cases.open_transactions import leave_open
 from tests.support.admin import page_of
 from tests.support.rows import a_task, ago
 from tests.support.sentry import listening
@@ -44,7 +44,7 @@ def raising(error):
 @pytest.mark.parametrize(("error", "runs"), [(OSError, 4), (ValueError, 1), (PermissionError, 1)])
 def test_three_retries_are_four_attempts_with_the_functions_own_error(app, error, runs):
     result = app.task(autoretry_for=[OSError], dont_autoretry_for=[PermissionError])(raising(error("a\nb"))).delay()
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert [each.error_class for each in Attempt.objects.all()] == [f"builtins.{error.__name__}"] * runs
     assert (Row.objects.get().max_attempts, result.state) == (4, "FAILURE")
     with pytest.raises(error, match=r"^a\nb$"):
@@ -62,7 +62,7 @@ def test_three_retries_are_four_attempts_with_the_functions_own_error(app, error
 def test_a_retry_waits_as_in_celery(app, options, delays):
     result = app.task(autoretry_for=[OSError], **options)(raising(OSError)).delay()
     for delay in delays:
-        run_one()
+        run_one(raise_errors=False)
         assert round((Row.objects.get().run_at - Attempt.objects.latest("id").ended_at).total_seconds()) == delay
         assert result.state == "RETRY"
         Row.objects.update(run_at=result.native.enqueued_at)
@@ -175,12 +175,12 @@ def test_a_failing_hook_or_receiver_does_not_change_the_outcome(app, caplog):
 )
 def test_a_function_can_ignore_and_reject_its_task(app, error, state):
     app.task(acks_late=True)(raising(error)).delay()
-    assert run_one().state == state
+    assert run_one(raise_errors=False).state == state
 
 
 def test_an_exception_that_cannot_be_rebuilt_becomes_a_task_error_with_its_name(app):
     result = app.task(raising(JSONDecodeError("bad", "", 0))).delay()
-    run_all()
+    run_all(raise_errors=False)
     with pytest.raises(exceptions.TaskError, match="JSONDecodeError: bad"):
         result.get()
 
@@ -305,7 +305,7 @@ def test_a_function_that_catches_its_retry_and_asks_again_runs_once_more(app):
             raise self.retry(exc=error, countdown=0) from error
 
     careless.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert runs == [0, 1]
 
 
@@ -334,7 +334,7 @@ def test_a_function_can_end_its_automatic_retries(app):
         raise OSError if self.request.retries < 2 else self.retry(exc=KeyError("last"), max_retries=0)
 
     result = give_up.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (Attempt.objects.count(), type(result.result)) == (3, KeyError)
 
 
@@ -360,7 +360,7 @@ def test_get_calls_callback_and_on_message(echo):
 )
 def test_an_exception_keeps_its_arguments(app, error, either_backend):
     result = app.task(raising(error)).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (type(result.result), repr(result.result.args)) == (type(error), repr(error.args))
 
 
@@ -370,9 +370,9 @@ def test_the_arguments_of_an_earlier_exception_are_not_used_for_a_later_one(app)
         raise ValueError("second") if self.request.retries else ValueError(1, {2})
 
     result = twice.delay()
-    run_one()
+    run_one(raise_errors=False)
     assert result.result.args == (1, "{2}")
-    run_all()
+    run_all(raise_errors=False)
     assert result.result.args == ("second",)
 
 
@@ -381,7 +381,7 @@ def test_the_arguments_of_an_earlier_exception_are_not_used_for_a_later_one(app)
 def test_a_retry_expires_with_its_call(app, changes, countdown, state, travel):
     task = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=countdown, **changes))
     result = task.apply_async(expires=100)
-    run_all()
+    run_all(raise_errors=False)
     travel(countdown)
     run_all()
     assert result.state == state
@@ -401,7 +401,7 @@ def travel():
 def test_a_revived_task_and_a_row_of_the_previous_release_do_not_expire(app, travel):
     task = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=200))
     revived, old = task.apply_async(expires=100), task.native.using(expires=100).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     travel(200)
     run_all()
     assert (revived.state, AsyncResult(old.id).state) == ("REVOKED", "SUCCESS")
@@ -538,7 +538,7 @@ def test_an_errback_sees_how_often_the_task_was_retried(app):
     seen = []
     errback = app.task(name="errback")(lambda request, error, traceback: seen.append(request.retries))
     app.task(autoretry_for=[OSError], max_retries=2)(raising(OSError())).apply_async(link_error=errback.s())
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert seen == [2]
 
 
@@ -595,7 +595,7 @@ def test_progress_that_looks_like_a_note_does_no_harm(app):
         raise ValueError("plain")
 
     result = confuse.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert result.result.args == ("plain",)
 
 
@@ -603,7 +603,7 @@ def test_progress_that_looks_like_a_note_does_no_harm(app):
 def test_an_expected_error_is_a_failure_but_not_a_problem(app, caplog, admin_client, throws, is_expected):
     caplog.set_level("INFO")
     result = app.task(throws=throws)(lambda: {}["sold out"]).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (result.state, type(result.result)) == ("FAILURE", KeyError)
     events = [getattr(record, "dhara_event", "") for record in caplog.records]
     assert (events.count("run.failed"), "task.dead" in events) == (1, not is_expected)
@@ -622,7 +622,7 @@ def test_an_expected_error_is_not_sent_to_sentry_after_the_last_retry(app, setti
     options = {"autoretry_for": [KeyError], "default_retry_delay": 0, "max_retries": max_retries}
     app.task(throws=throws, **options)(lambda: {}["sold out"]).delay()
     with contextmanager(listening)(settings) as events:
-        run_all()
+        run_all(raise_errors=False)
     assert len(events) == (not throws)
 
 
@@ -722,7 +722,7 @@ def test_a_task_that_calls_itself_retries_with_the_arguments_of_the_inner_call(a
 
 def test_a_retry_prefers_its_countdown_to_its_eta(frozen_clock, app):
     app.task(bind=True)(lambda self: self.retry(countdown=60, eta=datetime.now(UTC) + timedelta(days=1))).delay()
-    run_one()
+    run_one(raise_errors=False)
     assert Row.objects.get().run_at - frozen_clock.now == timedelta(seconds=60)
 
 
@@ -747,7 +747,7 @@ def test_the_countdown_of_a_retry_includes_the_cleanup_after_it(app, kwargs):
         raise retry
 
     clean_up_slowly.delay()
-    run_one()
+    run_one(raise_errors=False)
     assert 50 < (Row.objects.get(state="PENDING").run_at - datetime.now(UTC)).total_seconds() <= 100
 
 
@@ -771,7 +771,7 @@ def test_a_retry_for_the_crash_of_another_task_counts_as_a_retry(app):
     assert seen == [0, 1, 2]
 
 
-def test_an_open_transaction_does_not_fail_the_task_under_the_new_defaults(new_defaults, app):
+def test_an_open_transaction_does_not_fail_the_task(app):
     app.task(name="leave_open")(lambda: leave_open.func(True)).delay()
     [result] = run_all()
     assert (result.state, result.warnings[0].kind) == ("COMPLETED", "writes_lost")
@@ -785,6 +785,6 @@ def test_a_retry_that_repeats_a_call_leaves_a_warning(app, add, either_backend, 
         raise self.retry(countdown=60)
 
     result = notify.delay().enqueued
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert [warning.kind for warning in result.warnings] == ["enqueued_before_failure"]

@@ -164,7 +164,7 @@ def test_the_examples_of_the_guide_run(db):
     assert (check_celery(), running_entries()) == ([], {"nightly"})
     assert names["sync"].delay(7).native.state == "HELD"
     with mock.patch.object(names["sync"], "run", side_effect=OSError):
-        assert [each.task.name for each in run_all()] == ["sync", "tell_support"]
+        assert [each.task.name for each in run_all(raise_errors=False)] == ["sync", "tell_support"]
 
 
 def test_a_check_reports_the_keys_of_an_entry_that_only_django_celery_beat_reads(app, echo):

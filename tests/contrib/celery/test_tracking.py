@@ -45,7 +45,7 @@ STARTED = ["before_publish", "after_publish", "prerun"]
 def test_only_the_steps_that_run_are_published(heard, echo, fail):
     result = (echo.s() | fail.s().set(link=echo.s()) | echo.s()).delay()
     assert [*heard] == [result.parent.parent.id]
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.parent.parent.id: STARTED, result.parent.id: [*STARTED, "failure"]}
 
 
@@ -100,7 +100,7 @@ def test_a_retry_is_not_published_again(app, heard):
 
 def test_a_retry_that_cannot_be_stored_is_a_failure(app, heard):
     result = app.task(bind=True)(lambda self, value: self.retry(args=[1j])).delay(1)
-    run_all()
+    run_all(raise_errors=False)
     assert heard[result.id].count("failure") == 1
 
 
@@ -110,7 +110,7 @@ def test_a_task_that_cannot_get_its_arguments_has_failed(app, heard):
 
     result = ship.delay(parcel := Parcel.objects.create())
     parcel.delete()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.id: ["before_publish", "after_publish", "failure"]}
 
 
@@ -121,7 +121,7 @@ def test_a_workers_error_that_the_function_raises_is_reported_once(app, heard, e
         raise error("of another task")
 
     result = pass_on.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.id: [*STARTED, "failure"]}
 
 
@@ -140,7 +140,7 @@ def test_an_errback_can_format_the_current_exception(app, db, echo, fail, way):
     errback = app.task(lambda request, error, traceback: texts.append(format_exc())).s()
     call = (chord([fail.s(), echo.s()], echo.s()) if way == "chord" else fail.s()).on_error(errback)
     call.apply() if way == "eager" else call.delay()
-    run_all()
+    run_all(raise_errors=False)
     [text] = texts
     assert 'raise ValueError("no stock")' in text
 
@@ -149,7 +149,7 @@ def test_a_receiver_sees_the_error_of_a_worker_as_the_current_exception(app, db)
     seen = []
     signals.task_failure.connect(lambda exception, **named: seen.append(sys.exception() is exception))
     app.task(lambda: sys.exit(1)).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert seen == [True]
 
 
@@ -165,7 +165,7 @@ def test_an_errback_gets_a_frozen_exception(app, db):
 
     seen = []
     freeze.s().on_error(app.task(lambda request, error, traceback: seen.append(error)).s()).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert seen == [FrozenError("cold")]
 
 
@@ -233,8 +233,8 @@ def test_a_copy_is_published_only_if_it_has_a_new_id(db, fail, task_id):
     published = []
     signals.after_task_publish.connect(lambda headers, **named: published.append(headers["id"]))
     fail.apply_async(task_id=task_id)
-    change("copy", [UUID(each.id) for each in run_all()], database="default")
-    [copy] = run_all()
+    change("copy", [UUID(each.id) for each in run_all(raise_errors=False)], database="default")
+    [copy] = run_all(raise_errors=False)
     assert published[1:] == ([] if task_id else [copy.id])
 
 
@@ -248,7 +248,7 @@ def test_only_the_failure_of_a_celery_task_is_announced(app, db):
     signals.task_failure.connect(lambda exception, **named: seen.append(repr(exception)))
     app.task(lambda: sys.exit(1)).delay()
     leave.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert seen == ["TaskError('SystemExit: 1')"]
 
 
@@ -263,27 +263,27 @@ def test_a_step_that_fails_before_its_function_is_called_has_failed(heard, echo,
         return original(run)
 
     monkeypatch.setattr(execution, place, lose_the_database)
-    run_all()
+    run_all(raise_errors=False)
     assert (result.state, heard[result.id]) == ("FAILURE", ["failure"])
 
 
 def test_a_failure_is_sent_once_if_the_process_ends_in_a_later_hook(app, heard, fail):
     signals.task_postrun.connect(lambda **named: sys.exit(1))
     result = fail.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.id: [*STARTED, "failure"]}
 
 
 def test_a_state_that_a_receiver_reports_does_not_repeat_the_failure_or_lose_its_details(app, heard):
     signals.task_postrun.connect(lambda task, **named: task.update_state(state="DONE"))
     result = app.task(lambda: {}["key"]).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (heard[result.id], result.result.args) == ([*STARTED, "failure"], ("key",))
 
 
 def test_a_failure_is_sent_once_if_the_progress_has_no_room_for_a_note(app, heard):
     result = app.task(bind=True)(lambda self: self.request.dhara.progress(0.5) or 1 / 0).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.id: [*STARTED, "failure"]}
 
 
@@ -299,7 +299,7 @@ def test_a_rejected_task_has_failed(app, heard):
         raise Reject("spam")
 
     result = reject.delay()
-    run_all()
+    run_all(raise_errors=False)
     assert heard == {result.id: [*STARTED, "failure"]}
 
 
@@ -332,7 +332,7 @@ def test_a_function_that_outlives_its_time_limit_does_not_succeed_or_retry(app, 
         return self.retry(queue="default", countdown=0) if retries else "late"
 
     overdue.delay()
-    run_one()
+    run_one(raise_errors=False)
     assert (seen, run_all()) == ([("task_postrun", "FAILURE")], [])
 
 

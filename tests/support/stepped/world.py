@@ -27,7 +27,7 @@ REQUIRED_OPTIONS = {"NOTIFY": False, "REUSE_CONNECTIONS": False, "PROCESSES": 0}
 
 @pytest.fixture
 def world(transactional_db, settings, caplog, lease_seconds):
-    """A `World` without workers. The backend has the package's own options, with the newest defaults."""
+    """A `World` without workers. The backend has the package's own options."""
     caplog.set_level(logging.INFO, "django_dhara")
     with open_world(settings) as world:
         world.configure(LEASE_SECONDS=lease_seconds)
@@ -74,7 +74,6 @@ class World:
         #: The runs of `by_hand` on all workers, oldest first.
         self.runs = []
         self._options = {}
-        settings.DHARA = {"DEFAULTS": "1.2"}
         self.configure()
 
     def configure(self, **options):

@@ -416,9 +416,8 @@ def test_an_option_changes_the_number_or_turns_reports_off(world, reports, optio
     assert [record.dhara_attempt for record in reports()] == attempts
 
 
-def test_the_defaults_of_1_0_report_nothing_before_dead(world, reports, settings):
-    settings.DHARA = {}
-    world.configure()
+def test_the_reports_can_be_turned_off(world, reports):
+    world.configure(REPORT_AFTER_FAILURES=0)
     broken = work.using(max_attempts=20).enqueue("name")
     world.start()
     world.run(30, step=0.5)

@@ -1,4 +1,4 @@
-"""With the defaults of 1.1, a failing task gets 20 attempts, which take about four hours."""
+"""By default, a failing task gets 20 attempts, which take about four hours."""
 
 import pytest
 

@@ -58,9 +58,8 @@ def test_a_timeout_frees_the_slot_although_the_function_goes_on(world):
     assert [int(run.started_at) for run in world.runs] == [0, 5]
 
 
-@pytest.mark.parametrize(("attempts", "stop_last_attempt"), [(2, False), (2, True), (1, True)])
-def test_a_timed_out_run_is_cut_off(world, attempts, stop_last_attempt):
-    world.configure(STOP_LAST_ATTEMPT=stop_last_attempt)
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_timed_out_run_is_cut_off(world, attempts):
     by_hand.using(timeout=5, max_attempts=attempts).enqueue()
     world.start()
     [run] = world.runs
@@ -70,16 +69,6 @@ def test_a_timed_out_run_is_cut_off(world, attempts, stop_last_attempt):
     with pytest.raises(TaskTimeout):
         run.call(lambda: mark("too late"))
     assert [effect.task for effect in Effect.objects.all()] == ["in time"]
-
-
-def test_without_stop_last_attempt_the_last_attempt_may_finish_its_work(world):
-    world.configure(STOP_LAST_ATTEMPT=False)
-    task = by_hand.using(timeout=5, max_attempts=2).enqueue()
-    world.start()
-    world.run(12)
-    assert (row(task).state, history(task)) == ("DEAD", ["TIMED_OUT"] * 2)
-    world.runs[1].call(lambda: mark("late"))
-    assert [effect.task for effect in Effect.objects.all()] == ["late"]
 
 
 def test_a_soft_timeout_is_raised_in_the_function(world):

@@ -155,9 +155,8 @@ def restock(context, label, counts: dict[int, int]):
 @action("user", 0.5)
 def send_counts(user):
     label, counts = user.name(), {user.draw.randrange(100): number for number in range(3)}
-    key = int if restock.get_backend().settings.keep_dict_keys else str
     with user.transaction():
-        note("sent", label=label, value=describe({key(sku): number for sku, number in counts.items()}))
+        note("sent", label=label, value=describe(counts))
         restock.enqueue(label=label, counts=counts)
 
 

@@ -45,7 +45,7 @@ def purchase(context, uid):
 
 @function()
 def wavering_purchase(context, uid):
-    """Its replay takes the other branch, which STRICT_REPLAYS must stop."""
+    """Its replay takes the other branch, which must make the task DEAD."""
     _step(context, "card" if context.lease % 2 else "cash")
     context.sleep("pause", 0.1)
 

@@ -14,7 +14,6 @@ from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.capabilities.flows import descendants
 from tests.chaos.mixed.catalog import action, function, occurrence, path_of, rule
 from tests.chaos.mixed.records import event
-from tests.chaos.plan import Plan
 
 #: No part may start later than this many seconds after its job was canceled.
 BOUND = 2.0
@@ -70,14 +69,14 @@ def calls(context):
 
 @action("operator", 1)
 def start_and_cancel_job(operator):
-    """Cancel a job once it has its first parts. Under the old defaults, the argument takes the place of the setting."""
+    """Cancel a job once it has its first parts."""
     id_ = operator.draw.choice([adds, calls]).enqueue().id
     parts = operator.tasks.filter(function=path_of(part), payload__kwargs__job=id_)
     _try_for_a_second(parts.exists)
     with suppress(TaskResultDoesNotExist):
         began = time()
         with operator.maybe_transaction():
-            answer = cancel(id_, subtasks=None if Plan.here().defaults == "1.2" else True)
+            answer = cancel(id_)
         if answer != "finished":
             event("job canceled", id=id_, began=began, ended=time())
         if operator.draw.random() < 0.4:  # this is refused while a part is running

@@ -36,7 +36,7 @@ def enqueue_one_key_for_tenants(user):
         for schema in ("acme", "globex", PUBLIC) * 2:
             with schema_context(schema):
                 ids.append(keyed.enqueue().id)
-        note("tenant keys", ids=ids, is_scoped=keyed.get_backend().settings.scoped_keys)
+        note("tenant keys", ids=ids)
 
 
 if HAS_HOOK:
@@ -60,7 +60,7 @@ def each_step_runs_as_the_tenant_of_its_caller(e):
 def a_key_finds_one_task_in_each_scope(e):
     for each in e.noted("tenant keys"):
         ids = each["ids"]
-        if ids[:3] != ids[3:] or len(set(ids)) != (3 if each["is_scoped"] else 1):
+        if ids[:3] != ids[3:] or len(set(ids)) != 3:
             yield "the calls of three tenants with one key have found the wrong tasks", each
 
 

@@ -1,4 +1,4 @@
-"""A step in the handler of a failed step needs a declaration. The declarations work with both sets of defaults."""
+"""A step in the handler of a failed step needs a declaration."""
 
 from contextlib import nullcontext
 
@@ -21,4 +21,4 @@ def check(site):
     site.run(*results)
     assert (cleanup.state, [*steps_of(cleanup)]) == ("COMPLETED", ["ship"])
     assert (fallback.state, [*steps_of(fallback)]) == ("DEAD", ["refund"])
-    assert (undeclared.state, [*steps_of(undeclared)]) == (("DEAD", []) if site.is_new else ("COMPLETED", ["ship"]))
+    assert (undeclared.state, [*steps_of(undeclared)]) == ("DEAD", [])

@@ -18,5 +18,4 @@ def check(site):
     for _ in range(6):
         queries_and_waits.enqueue()
     until(lambda: Effect.objects.count() == 6)
-    expected = range(3) if site.is_new else range(6, 8)
-    until(lambda: len(site.fixture("database").sessions("function")) in expected)
+    until(lambda: len(site.fixture("database").sessions("function")) <= 2)

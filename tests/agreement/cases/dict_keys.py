@@ -12,6 +12,5 @@ def check(site):
     result = restock.enqueue({1: 10})
     send(result, "delivery", {3: 30})
     site.run(result)
-    key = int if site.is_new else str
-    assert result.args == [{key(1): 10}]
-    assert result.return_value == {key(4): repr([{key(1): 10}, {key(2): 20}, {key(3): 30}])}
+    assert result.args == [{1: 10}]
+    assert result.return_value == {4: repr([{1: 10}, {2: 20}, {3: 30}])}

@@ -42,5 +42,5 @@ def check(site):
         until(lambda: all(each.refresh() or each.is_finished for each in (*results, dependent)))
     else:
         site.run(*results, dependent)
-    assert {each.state for each in (*results, dependent)} == {"CANCELED" if site.is_new else "COMPLETED"}
-    assert Effect.objects.exists() != site.is_new
+    assert {each.state for each in (*results, dependent)} == {"CANCELED"}
+    assert not Effect.objects.exists()

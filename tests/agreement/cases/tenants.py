@@ -40,10 +40,10 @@ def check_with_hook(site):
         with tenant(name):
             results += [export.using(idempotency_key="may").enqueue(), reindex.enqueue()]
     site.run(*results, DHARA_HOOKS=HOOK)
-    assert [each.return_value for each in results] == ["acme"] * 2 + ["globex" if site.is_new else "acme"] * 4
+    assert [each.return_value for each in results] == ["acme"] * 2 + ["globex"] * 4
     assert [each.id for each in results[2:4]] == [each.id for each in results[4:]]
     if site.runner == "memory":
         notified = [each.return_value for each in notify.get_backend().calls if each.task.func is notify.func]
     else:
         notified = Task.objects.filter(function=notify.module_path).values_list("result", flat=True)
-    assert sorted(notified) == (["acme", "globex"] if site.is_new else [None])
+    assert sorted(notified) == ["acme", "globex"]

@@ -16,5 +16,5 @@ def split(context):
 
 def check(site):
     site.run(result := split.enqueue())
-    assert cancel(result) == ("canceled" if site.is_new else "finished")
-    assert Task.objects.get(parent_id=result.id).state == ("CANCELED" if site.is_new else "PENDING")
+    assert cancel(result) == "canceled"
+    assert Task.objects.get(parent_id=result.id).state == "CANCELED"

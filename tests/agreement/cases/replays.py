@@ -1,4 +1,4 @@
-"""A replay that returns before its stored steps leaves an order that is paid and never shipped."""
+"""A replay that returns before its stored steps is DEAD, or an order would be paid and never shipped."""
 
 from django_dhara import send, task
 from django_dhara.testing import steps_of
@@ -19,5 +19,5 @@ def check(site):
     site.run()
     send(result, "packed")
     site.run(result)
-    assert (result.state, [*steps_of(result)]) == ("DEAD" if site.is_new else "COMPLETED", ["pay"])
-    assert not site.is_new or "returns on another path" in result.errors[-1].traceback
+    assert (result.state, [*steps_of(result)]) == ("DEAD", ["pay"])
+    assert "returns on another path" in result.errors[-1].traceback

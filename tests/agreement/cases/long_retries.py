@@ -35,6 +35,6 @@ def check(site):
     durable, scheduled = ships.using(expires=3600).enqueue(), fire_slot(site)
     site.run(late, in_time, durable, scheduled)
     assert (in_time.state, durable.state) == ("PENDING", "PENDING")
-    assert {late.state, scheduled.state} == {"DEAD" if site.is_new else "PENDING"}
-    assert ("after its expiry" in late.errors[-1].traceback) == site.is_new
-    assert ("next slot" in scheduled.errors[-1].traceback) == site.is_new
+    assert {late.state, scheduled.state} == {"DEAD"}
+    assert "after its expiry" in late.errors[-1].traceback
+    assert "next slot" in scheduled.errors[-1].traceback

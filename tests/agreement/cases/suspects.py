@@ -9,4 +9,4 @@ def check(site):
         database.add("anap", "suspect", 600, lost=1)
     site.start()
     until(lambda: database.effects("suspect") == 2)
-    assert database.value("SELECT count(DISTINCT worker) FROM app_effect") == (1 if site.is_new else 2)
+    assert database.value("SELECT count(DISTINCT worker) FROM app_effect") == 1

@@ -15,4 +15,4 @@ def check(site):
     worker = site.start()
     until(lambda: Task.objects.get().state == "DEAD")
     assert worker.stop() == 0
-    assert worker.log.count("keeps failing with builtins.NameError: the typo") == site.is_new
+    assert worker.log.count("keeps failing with builtins.NameError: the typo") == 1

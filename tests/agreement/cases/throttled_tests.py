@@ -15,8 +15,8 @@ def push(context):
 
 def check(site):
     first, second = push.enqueue(), push.enqueue()
-    assert len(run_all()) == (1 if site.is_new else 2)
+    assert len(run_all()) == 1
     site.run(first, second)
-    assert (first.is_finished, second.is_finished) == (not site.is_new, not site.is_new)
+    assert (first.is_finished, second.is_finished) == (False, False)
     run_all(include_scheduled=True), first.refresh(), second.refresh()
     assert (first.state, second.state) == ("COMPLETED", "COMPLETED")

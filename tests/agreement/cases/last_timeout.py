@@ -23,4 +23,4 @@ def check(site):
     until(lambda: result.refresh() or result.state == "DEAD")
     (folder / "go").touch()
     until((folder / "ended").exists)
-    assert Effect.objects.count() == (0 if site.is_new else 1)
+    assert not Effect.objects.exists()

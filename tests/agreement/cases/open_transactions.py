@@ -25,6 +25,5 @@ def check(site):
     assert list(Note.objects.values_list("text", flat=True)) == ["committed"] * 4
     assert [(each.state, each.warnings) for each in readers] == [("COMPLETED", ())] * 2
     for result in writers:
-        assert (result.state, result.attempts) == ("DEAD" if site.is_new else "COMPLETED", 1)
-        text = result.errors[0].traceback if site.is_new else result.warnings[0].message
-        assert "left a transaction open on 'default'" in text
+        assert (result.state, result.attempts) == ("DEAD", 1)
+        assert "left a transaction open on 'default'" in result.errors[0].traceback

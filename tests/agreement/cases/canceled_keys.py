@@ -13,8 +13,5 @@ def check(site):
     keyed = remind.using(idempotency_key="meeting-7")
     site.run(first := keyed.enqueue())
     assert first.state == "CANCELED"
-    if site.is_new:
-        with pytest.raises(KeyCanceled, match=rf"'meeting-7'.*{first.id}.*another key.*revive"):
-            keyed.enqueue()
-    else:
-        assert keyed.enqueue().id == first.id
+    with pytest.raises(KeyCanceled, match=rf"'meeting-7'.*{first.id}.*another key.*revive"):
+        keyed.enqueue()

@@ -38,11 +38,11 @@ def check(site):
         site.run(result)
     else:
         run_for(site, 60, [result])
-    assert (result.state, result.attempts >= 5) == ("PENDING" if site.is_new else "DEAD", True)
+    assert (result.state, result.attempts >= 5) == ("PENDING", True)
 
     # With so long a backoff, hardly any retry comes within a second. Of three, at least one does not.
     site.configure(BACKOFF_BASE_SECONDS=DAY, BACKOFF_CAP_SECONDS=DAY)
     results = [function.enqueue() for function in (fails_otherwise, asks_for_a_retry) for _ in range(3)]
     run_for(site, 1, results)
     waiting = {each.task.func for each in results if each.state == "PENDING"}
-    assert waiting == ({fails_otherwise.func, asks_for_a_retry.func} if site.is_new else set())
+    assert waiting == {fails_otherwise.func, asks_for_a_retry.func}

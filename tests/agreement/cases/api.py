@@ -15,4 +15,4 @@ def check(site):
     bodies = call, call | {"typed": False}, call | {"typed": True}
     results = [purge.get_result(api.post("/tasks", body).json()["id"]) for body in bodies]
     site.run(*results)
-    assert [each.return_value for each in results] == ["False" if site.is_new else "'false'", "'false'", "False"]
+    assert [each.return_value for each in results] == ["False", "'false'", "False"]

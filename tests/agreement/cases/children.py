@@ -14,4 +14,4 @@ def is_fork():
 def check(site):
     result = is_fork.enqueue()
     site.run(result, DHARA_PROCESSES=1, DHARA_TEST_SETTINGS=f'{{"TASK_MODULES": ["{__name__}"]}}')
-    assert result.return_value is site.is_new
+    assert result.return_value is True

@@ -1,21 +1,22 @@
-"""Each row of the table of defaults does what it says, and the test backends agree with a real worker."""
+"""A real worker and both test backends agree on how tasks behave."""
 
 from importlib import import_module
+from pkgutil import iter_modules
 
 import pytest
-from django_dhara.conf.defaults import ROWS, VERSIONS
 
 from django_dhara.testing import run_all
+from tests.agreement import cases
 
 pytestmark = pytest.mark.thorough
 
 
 class Site:
-    """A project with one set of defaults. `runner` is "worker", or "database" or "memory" for `run_all()`."""
+    """A project. `runner` is "worker", or "database" or "memory" for `run_all()`."""
 
-    def __init__(self, version, is_new, runner, fixture):
-        self.is_new, self.runner, self.fixture = is_new, runner, fixture
-        self._env = {"DHARA_TEST_DEFAULTS": version}
+    def __init__(self, runner, fixture):
+        self.runner, self.fixture = runner, fixture
+        self._env = {}
 
     def configure(self, **options):
         """Set options of the backend, here and in workers. An in-memory backend forgets its tasks."""
@@ -37,20 +38,16 @@ class Site:
             result.refresh()
 
 
-def cases():
-    for row in ROWS:
-        name = row.name.lower().replace(" ", "_")
-        module = import_module(f"tests.defaults.rows.{name}")
-        before = VERSIONS[VERSIONS.index(row.since) - 1]
+def all_cases():
+    for _, name, _ in iter_modules(cases.__path__):
+        module = import_module(f"{cases.__name__}.{name}")
         for runner in "worker", "database", "memory":
             if runner not in getattr(module, "NOT_WITH", {}):
-                for version, is_new in (before, False), (VERSIONS[-1], True):
-                    yield pytest.param(module, runner, version, is_new, id=f"{name}-{runner}-{version}")
+                yield pytest.param(module, runner, id=f"{name}-{runner}")
 
 
-@pytest.mark.parametrize(("row", "runner", "version", "is_new"), list(cases()))
-def test_row(row, runner, version, is_new, settings, request, commits):
-    settings.DHARA = {"DEFAULTS": version}
+@pytest.mark.parametrize(("case", "runner"), list(all_cases()))
+def test_each_runner_has_the_documented_behavior(case, runner, settings, request, commits):
     if runner == "memory":
         settings.TASKS = {"default": settings.TASKS["default"] | {"BACKEND": "django_dhara.testing.ManualBackend"}}
-    row.check(Site(version, is_new, runner, request.getfixturevalue))
+    case.check(Site(runner, request.getfixturevalue))

@@ -5,7 +5,7 @@ from django_dhara.testing import simulate_shutdown
 from tests.app.models import Effect
 from tests.support.polling import until
 
-broken_check = command("check", "no_such_app", name="tests.defaults.rows.one_attempt.broken_check")
+broken_check = command("check", "no_such_app", name="tests.agreement.cases.one_attempt.broken_check")
 
 
 @task(max_attempts=1)
@@ -28,4 +28,4 @@ def check(site):
     else:
         site.run(failed, interrupted)
     assert "no_such_app" in failed.errors[0].traceback
-    assert [failed.state, interrupted.state] == ["DEAD" if site.is_new else "PENDING"] * 2
+    assert [failed.state, interrupted.state] == ["DEAD"] * 2

@@ -22,7 +22,7 @@ def broken():
 
 def check(site):
     dead, counted = broken.enqueue(), count_runs.enqueue()
-    is_strict = site.is_new and site.runner != "worker"
+    is_strict = site.runner != "worker"
     with pytest.raises(KeyError, match="no such order") if is_strict else nullcontext():
         site.run() if site.runner == "worker" else run_all()
     dead.refresh(), counted.refresh()

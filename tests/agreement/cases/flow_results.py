@@ -1,7 +1,7 @@
 import pytest
 
 from django_dhara import Discard, batch, cancel, chain, task
-from django_dhara.errors import TaskFailed, WaitTimeout
+from django_dhara.errors import TaskFailed
 from tests.app.models import Effect
 from tests.support.polling import TIMEOUT
 
@@ -22,7 +22,7 @@ def check(site):
     if site.runner != "memory":  # cancel() needs the database
         assert cancel(batch([mark.bind("mail")] * 12, then=mark.bind("close"))) == "canceled"
     site.run(handler)
-    assert handler.state == ("COMPLETED" if site.is_new else "HELD")
-    assert Effect.objects.filter(task="mail").count() == (0 if site.is_new or site.runner == "memory" else 12)
-    with pytest.raises(TaskFailed, match="no funds") if site.is_new else pytest.raises(WaitTimeout):
-        result.wait(TIMEOUT if site.is_new else 0)
+    assert handler.state == "COMPLETED"
+    assert not Effect.objects.filter(task="mail").exists()
+    with pytest.raises(TaskFailed, match="no funds"):
+        result.wait(TIMEOUT)

@@ -16,4 +16,4 @@ def check(site):
     else:
         keys = LimitKey.objects.filter(throttled_until__isnull=False).values_list("key", flat=True)
     names = {split_key(key)[0] for key in keys} & {"shared model", "fair share"}
-    assert names == {"shared model" if site.is_new else "fair share"}
+    assert names == {"shared model"}
