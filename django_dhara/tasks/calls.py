@@ -148,7 +148,5 @@ def find_in_backend(backend: Backend, task: DjangoTask, key: str) -> UUID | None
     if scopes.SEPARATOR in key:  # it would name another scope
         return None
     names, scope = registry.names_of(task), scopes.caller_scope(task, backend.settings)
-    if scope and scope.is_shared:
-        return backend.find_by_key(names, scope.add_to_key(key)) or backend.find_by_key(names, key)
     # A subclass may override the method without the parameter `scope`.
     return backend.find_by_key(names, key, scope) if scope else backend.find_by_key(names, key)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_dhara.backend import DharaBackend
+from django_dhara.database.sql import explain_setup_errors
 from django_dhara.encoding.calls import encode_call
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
@@ -80,7 +81,8 @@ def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
 def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
     """Read the events from the database. If an event has no stored payload, use the payload of a subscriber's task."""
     database = backend.settings.database
-    events = list(Event.objects.using(database).filter(backend=backend.alias).order_by("published_at", "id"))
+    with explain_setup_errors(database):
+        events = list(Event.objects.using(database).filter(backend=backend.alias).order_by("published_at", "id"))
     ids = [id_ for event in events if event.payload is None for id_ in event.tasks.values()]
     tasks = Task.objects.using(database).filter(id__in=ids).only("payload")
     payloads = {str(task.id): task.payload for task in tasks}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.compat import task_backends
+from django_dhara.database.sql import explain_setup_errors
 from django_dhara.errors import LeaseLost, StepError, TaskFailed, WaitTimeout
 from django_dhara.models import Step
 from django_dhara.results import TaskResult
@@ -41,7 +42,8 @@ def steps_of(result: TaskResult, /) -> dict[str, Any]:
     backend: Any = task_backends[result.backend]
     if isinstance(backend, MemoryBackend):
         return finished_values([step.record for step in backend.memory.find(result.id).steps.values()])
-    rows = Step.objects.using(backend.settings.database).filter(task_id=result.id).order_by("started_at")
+    with explain_setup_errors(database := backend.settings.database):
+        rows = list(Step.objects.using(database).filter(task_id=result.id).order_by("started_at"))
     return finished_values([Record(StepKind(row.kind), row.name, StepState(row.state), row.value) for row in rows])
 
 

@@ -100,7 +100,8 @@ def gives_up(context):
     try:
         context.run("charge", declines.using(queue_name="other").bind())
     except TaskFailed as error:
-        raise Cancel(context.step("note", partial(str, error))) from None
+        with context.fallback():
+            raise Cancel(context.step("note", partial(str, error))) from None
 
 
 def test_steps_and_reasons_quote_only_tasks_that_the_token_can_see(api):

@@ -28,7 +28,8 @@ def rent(context, days: int):
     try:
         return context.step("divide", lambda: 30 // days)
     finally:
-        context.step("release", lambda: None)
+        with context.cleanup():
+            context.step("release", lambda: None)
 
 
 @task(takes_context=True, max_attempts=1)
@@ -53,7 +54,8 @@ def ship_or_refund(context, method: str, carrier: str):
     try:
         context.step("ship", lambda: Effect.objects.create(task={"DHL": "ship"}[carrier]).task)
     except KeyError:
-        context.step("refund", lambda: Effect.objects.create(task="refund").task)
+        with context.cleanup():
+            context.step("refund", lambda: Effect.objects.create(task="refund").task)
         raise
     context.sleep("rest", 0)
     context.step("mail", lambda: None)

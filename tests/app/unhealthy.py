@@ -40,7 +40,8 @@ def durable(context):
     try:
         context.step("work", lambda: mark("durable"))
     except DatabaseError:
-        context.step("undo", lambda: mark("undone"))
+        with context.cleanup():
+            context.step("undo", lambda: mark("undone"))
         raise
 
 

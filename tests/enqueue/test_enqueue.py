@@ -6,12 +6,14 @@ import warnings
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
+from functools import partial
 from select import select
 from threading import Barrier, Event
 from uuid import UUID, uuid4
 
 import django
 import pytest
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import (
     DatabaseError,
@@ -25,7 +27,23 @@ from django.db import (
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import cancel, lifecycle
+from django_dhara import (
+    Topic,
+    cancel,
+    every,
+    lifecycle,
+    limits,
+    pause,
+    progress_url,
+    publish,
+    resume,
+    revive,
+    run_now,
+    schedules,
+    send,
+    skip_sleep,
+    testing,
+)
 from django_dhara.compat import (
     BaseTaskBackend,
     InvalidTask,
@@ -56,6 +74,7 @@ from django_dhara.signals import task_committed
 from django_dhara.states import State
 from django_dhara.tasks import task
 from django_dhara.testing import run_all
+from tests.app.limited import sync
 from tests.app.models import Note
 from tests.app.tasks import add
 from tests.support.polling import TIMEOUT, until
@@ -1038,16 +1057,35 @@ def test_a_task_goes_to_the_alias_of_its_backend(database, settings):
 
 
 def test_missing_tables_raise_an_error_that_suggests_migrate(db):
-    result = add.enqueue(1)
+    result, limit = add.enqueue(1), sync.limits[0]
+    flow = result.flow
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_task RENAME TO elsewhere")
-    for asks in (lambda: add.enqueue(1), result.refresh, lambda: cancel(result), run_all):
+        for model in apps.get_app_config("dhara").get_models():
+            if model._meta.managed and not model._meta.proxy:
+                cursor.execute(f"ALTER TABLE {model._meta.db_table} RENAME TO moved_{model._meta.db_table}")
+    calls = [
+        *(result.refresh, partial(result.wait, 0), partial(add.get_result, result.id)),
+        *(flow.counts, flow.cancel, flow.revive, flow.delete),
+        *(partial(each.enqueue, 1) for each in (add, keyed("k"), sync, add.using(after=result))),
+        *(partial(each, result) for each in (cancel, revive, run_now, progress_url, testing.steps_of)),
+        *(partial(cancel, each, subtasks=False) for each in (result, [result])),
+        *(partial(cancel, [result]), partial(cancel, add, key="k")),
+        *(partial(revive, result, **each) for each in ({"from_step": "a"}, {"arguments": {"a": 2}})),
+        *(partial(each, result, "a") for each in (send, skip_sleep)),
+        *(partial(each, "default") for each in (pause, resume)),
+        *(partial(each, limit) for each in (partial(limits.set, number=1), limits.reset, limits.pause, limits.resume)),
+        *(partial(getattr(schedules, name), "a") for name in ("get", "remove", "pause", "resume", "run_now")),
+        partial(schedules.set, "a", every(60), add.bind(1)),
+        *(partial(each, Topic("kept", keep=60)) for each in (publish, testing.published)),
+        *(run_all, testing.enqueued),
+    ]
+    for asks in calls:
         with (
             pytest.raises(ProgrammingError, match=r"Run `manage\.py migrate --database default`.*search_path") as told,
             transaction.atomic(),
         ):
             asks()
-        assert told.value.__cause__.sqlstate == "42P01"
+        assert told.value.__cause__.sqlstate == "42P01", asks
 
 
 def test_sqlite_raises_an_error_that_asks_for_postgresql(django_db_blocker, options, monkeypatch, tmp_path):

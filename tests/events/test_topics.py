@@ -397,6 +397,6 @@ def annotated_newcomer(order_id: dict[int, datetime | None]):
 
 def test_a_replay_passes_the_arguments_as_an_enqueue_would(transactional_db):
     publish(KEPT, order_id={1: None})
-    for subscriber, expected in (annotated_newcomer, "{1: None}"), (newcomer, {"1": None}):
+    for subscriber, expected in (annotated_newcomer, "{1: None}"), (newcomer, {1: None}):
         replay(KEPT, subscriber, since=3600)
         assert [result.return_value for result in run_all()] == [expected]

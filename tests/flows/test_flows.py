@@ -300,14 +300,12 @@ def test_a_flow_waits_for_the_original_or_the_copy_that_was_started_last(history
 
 def test_a_flow_is_revived_after_its_original_was_retried_and_canceled():
     ship = echo.enqueue(paid := charge.enqueue())
-    (
-        run_all(raise_errors=False),
-        do("copy", paid),
-        run_all(raise_errors=False),
-        revive(paid),
-        ship.flow.cancel(),
-        Note.objects.create(),
-    )
+    run_all(raise_errors=False)
+    do("copy", paid)
+    run_all(raise_errors=False)
+    revive(paid)
+    ship.flow.cancel()
+    Note.objects.create()
     assert (ship.flow.revive(), len(run_all()), ship.wait()) == (2, 2, "paid")
 
 
@@ -349,7 +347,7 @@ def test_a_called_task_stays_a_problem_while_an_unfinished_task_waits_for_it(wai
         original = calls_a_caller.enqueue()
     else:
         original, _ = delegates.enqueue("call", key="once"), also_calls.enqueue()
-    run_all(raise_errors=False), cancel(original), do("copy", original)
+    run_all(raise_errors=False), cancel(original, subtasks=False), do("copy", original)
     Task.objects.filter(parent_id=original.id, lease=0).update(
         function=echo.module_path, payload={"args": [], "kwargs": {}}
     )
@@ -375,13 +373,11 @@ def test_a_subtask_that_a_task_shares_with_its_copy_stays_a_problem_and_is_retri
 @pytest.mark.parametrize(("state", "count"), [("DEAD", 1), ("PENDING", 0), ("COMPLETED", 0)])
 def test_a_retry_of_a_flow_does_not_run_both_an_original_and_its_copy(state, count):
     paid = charge.using(after=echo.enqueue()).enqueue()
-    (
-        run_all(raise_errors=False),
-        do("copy", paid),
-        run_all(raise_errors=False),
-        revive(paid),
-        run_all(raise_errors=False),
-    )
+    run_all(raise_errors=False)
+    do("copy", paid)
+    run_all(raise_errors=False)
+    revive(paid)
+    run_all(raise_errors=False)
     Task.objects.filter(id=paid.id).update(state=state, finished_at=None if state == "PENDING" else ago(-1))
     assert paid.flow.revive() == count
 

@@ -16,14 +16,15 @@ pytestmark = pytest.mark.thorough
 ANN, BOB = "ann@example.com", "bob@example.com"
 
 
-def test_a_message_expires_between_retries_unless_it_is_revived(smtp, configure):
-    configure(expires=60)
+@pytest.mark.parametrize(("lost", "state"), [(0, "DEAD"), (1, "CANCELED")])
+def test_a_message_expires_between_retries_unless_it_is_revived(smtp, configure, lost, state):
+    configure(expires=86_400)
     send()
     for _ in range(4):
         smtp.replies["DATA"] = "451 Try again"
         assert run_once().state == "PENDING"
-    Row.objects.update(expires_at=ago(1))
-    assert (run_once().state, smtp.received) == ("CANCELED", [])
+    Row.objects.update(expires_at=ago(1), lost=lost)
+    assert (run_once().state, smtp.received) == (state, [])
     revive(Row.objects.get().id)
     assert (run_once().state, smtp.recipients) == ("COMPLETED", [[ANN]])
 

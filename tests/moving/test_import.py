@@ -68,7 +68,7 @@ def test_tasks_keep_arguments_queue_priority_time_and_order(theirs, settings, us
         add(TASKS_DB, args_kwargs=f'{{"args": [{number}], "kwargs": {{"subject": "é"}}}}')
     add(TASKS_DB, queue_name="mail", priority=-3, run_after=LATER)
     add(TASKS_DB, status="RUNNING")
-    assert "5 attempts instead of one" in dhara_import("django-tasks-db", "--apply")
+    assert "20 attempts instead of one" in dhara_import("django-tasks-db", "--apply")
     assert [row.payload for row in Task.objects.ready()] == [
         {"args": [n], "kwargs": {"subject": "é"}} for n in range(9)
     ]
@@ -109,10 +109,10 @@ def test_a_task_of_another_backend_stays(theirs, settings):
 
 
 def test_earlier_attempts_count(theirs):
-    for attempts in (0, 2, 9):
+    for attempts in (0, 2, 29):
         add(JOBS, attempts=attempts)
     dhara_import("procrastinate", "--apply")
-    assert column("dhara_task", "max_attempts") == [5, 3, 1]
+    assert column("dhara_task", "max_attempts") == [20, 18, 1]
 
 
 def test_jobs_with_a_lock_wait_under_the_limit_and_are_not_merged(theirs, locked):

@@ -149,12 +149,10 @@ def scripted(context, value):
 def die_and_correct(body, value, *, first=0, **options):
     scripted.func.body = body
     result = scripted.enqueue(first)
-    (
-        run_all(raise_errors=False),
-        revive(result, arguments={"value": value}, **options),
-        run_all(replay=True, raise_errors=False),
-        result.refresh(),
-    )
+    run_all(raise_errors=False)
+    revive(result, arguments={"value": value}, **options)
+    run_all(replay=True, raise_errors=False)
+    result.refresh()
     return result
 
 
@@ -179,11 +177,9 @@ def fail(error):
 def test_a_correction_must_reach_a_step_that_has_begun_and_was_not_stored(ending, answer, effects):
     result = die_and_correct(pay_by(ending), "wallet")
     assert re.search("starts 'wallet' on another path.*: 'card'. Put", result.errors[-1].traceback)
-    (
-        revive(result, arguments={"value": "cash"}),
-        run_all(raise_errors=False),
-        revive(result, arguments={"value": "wallet"}),
-    )
+    revive(result, arguments={"value": "cash"})
+    run_all(raise_errors=False)
+    revive(result, arguments={"value": "wallet"})
     assert effects_after_run(result) == (State.DEAD, ["card"])
     revive(result, arguments=answer)
     assert effects_after_run(result) == (State.COMPLETED, effects)
@@ -237,7 +233,8 @@ def test_a_refused_fallback_stores_nothing_that_would_let_a_retry_run_it():
         try:
             Task.objects.get(lease__gt=value)
         except Task.DoesNotExist:
-            context.step("wallet", lambda: charges.append("wallet"))
+            with context.fallback():
+                context.step("wallet", lambda: charges.append("wallet"))
             return
         context.step("card", lambda: charges.append("card"))
         context.step("ship", lambda: 1 / (len(charges) - 1))
@@ -294,6 +291,10 @@ def test_a_correction_no_longer_binds_a_task_that_has_gone_on(deploy):
     deployed = None
     result, deployed = die_and_correct(body, 1), deploy
     send(result, "delivered")
+    if deploy != "another query":  # this stops any task
+        assert re.search("This replay .* on another path", error := last_error(result))
+        assert "corrected" not in error
+        revive(result, accept_changes=True)
     assert effects_after_run(result) == (State.COMPLETED, [])
 
 
@@ -383,13 +384,11 @@ def test_an_early_message_does_not_let_a_step_of_its_name_start():
 def test_a_corrected_task_must_reach_the_tasks_that_it_has_called():
     scripted.func.body = lambda context, value: context.run(f"call {value}", price.using(run_after=3600).bind())
     result = scripted.enqueue(0)
-    (
-        run_all(raise_errors=False),
-        cancel(result),
-        revive(result, arguments={"value": 1}),
-        run_all(raise_errors=False),
-        result.refresh(),
-    )
+    run_all(raise_errors=False)
+    cancel(result)
+    revive(result, arguments={"value": 1})
+    run_all(raise_errors=False)
+    result.refresh()
     assert "undone them: 'call 0'." in result.errors[-1].traceback
 
 
@@ -529,10 +528,8 @@ def test_a_correction_does_not_lead_past_an_answer_unnoticed(is_answered, state)
 def test_an_erased_task_is_not_compared():
     scripted.func.body = lambda context, value: context.run("call", invert.bind(1)) / value
     result = scripted.enqueue(0)
-    (
-        run_all(raise_errors=False),
-        Task.objects.exclude(pk=result.id).update(payload={"args": [], "kwargs": {}}, reason=ERASED),
-    )
+    run_all(raise_errors=False)
+    Task.objects.exclude(pk=result.id).update(payload={"args": [], "kwargs": {}}, reason=ERASED)
     revive(result, arguments={"value": 2})
     assert value_of(result) == 0.5
 

@@ -31,6 +31,12 @@ def kinds(result):
     return [warning.kind for warning in result.warnings]
 
 
+def loses_writes(result):
+    """Whether the task is DEAD because it has left a transaction open. That error takes the place of a warning."""
+    assert kinds(result) == []
+    return result.state == "DEAD" and "left a transaction open" in result.errors[-1].traceback
+
+
 @pytest.mark.quick
 def test_a_failed_callback_leaves_its_traceback_and_is_not_retried(either):
     result = warned.pay.enqueue()
@@ -40,8 +46,9 @@ def test_a_failed_callback_leaves_its_traceback_and_is_not_retried(either):
 
 
 @pytest.mark.quick
-def test_a_replay_on_another_path(either):
-    assert kinds(warned.ship.enqueue()) == ["path_changed"]
+def test_a_replay_on_another_path_is_an_error_and_not_a_warning(either):
+    assert (kinds(result := warned.ship.enqueue()), result.state) == ([], "DEAD")
+    assert "returns on another path" in result.errors[-1].traceback
 
 
 @pytest.mark.quick
@@ -79,7 +86,7 @@ def test_erasing_leaves_only_the_kind(either):
 
 
 def test_an_open_block_is_noticed_inside_the_transaction_of_a_test(either):
-    assert [kinds(leave_open.enqueue(writes)) for writes in (True, False)] == [["writes_lost"], []]
+    assert [loses_writes(leave_open.enqueue(writes)) for writes in (True, False)] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -93,16 +100,16 @@ def test_an_open_block_is_noticed_inside_the_transaction_of_a_test(either):
 )
 def test_only_writes_count_as_lost(commits, statements, loses):
     Note.objects.create()
-    assert kinds(warned.send_sql.enqueue("BEGIN", *statements)) == ["writes_lost"] * loses
+    assert loses_writes(warned.send_sql.enqueue("BEGIN", *statements)) is loses
 
 
 def test_a_dropped_callback_counts_as_a_lost_write(commits):
-    assert kinds(warned.leave_callback.enqueue()) == ["writes_lost"]
+    assert loses_writes(warned.leave_callback.enqueue())
 
 
 def test_a_rollback_is_expected_after_a_failure_but_not_after_a_snooze(commits):
-    assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, fails=True)) == []
-    assert kinds(warned.send_sql.enqueue("BEGIN", INSERT, snoozes=True)) == ["writes_lost"]
+    assert not loses_writes(warned.send_sql.enqueue("BEGIN", INSERT, fails=True))
+    assert loses_writes(warned.send_sql.enqueue("BEGIN", INSERT, snoozes=True))
 
 
 @pytest.mark.parametrize("loses", [True, False])
@@ -124,7 +131,7 @@ def test_a_manual_commit_loses_no_writes_although_callbacks_remain(commits):
             transaction.on_commit(Note.objects.create().delete)
         transaction.commit()
 
-    assert (kinds(enqueue(body)), Note.objects.count()) == ([], 1)
+    assert (loses_writes(enqueue(body)), Note.objects.count()) == (False, 1)
 
 
 @pytest.mark.parametrize("atomic", [True, False])

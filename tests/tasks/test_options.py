@@ -80,7 +80,7 @@ def test_hooks_add_no_caller_metadata_to_scheduled_tasks(configure):
     configure(HOOKS=["django_dhara.hooks.Locale"])
     with translation.override("de"):
         fire(task(schedule=every(hours=1))(send))
-    assert [*Task.objects.get().metadata] == ["dhara.slot"]
+    assert {*Task.objects.get().metadata} == {"dhara.slot", "dhara.options"}
 
 
 def test_a_task_from_before_the_hook_runs_with_the_defaults(configure):

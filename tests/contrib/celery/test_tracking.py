@@ -352,7 +352,7 @@ def test_a_run_that_has_lost_its_lease_reports_no_failure_and_its_hooks_may_quer
             seen.append("refused" if sys.exception() else "allowed")
 
     lost.delay()
-    copy_context().run(run_one)
+    copy_context().run(run_one, raise_errors=False)
     assert seen[:2] == ["refused", "task_postrun"]
 
 
