@@ -343,7 +343,7 @@ def in_order(context, is_inner=False):
 
 def test_a_task_cannot_call_one_with_its_own_fifo_key():
     result = in_order.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert ("own fifo key" in outcome(result), Task.objects.count()) == (True, 1)
 
 

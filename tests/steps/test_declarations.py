@@ -1,4 +1,4 @@
-"""`context.cleanup()` and `context.fallback()`, and the other rules of durable tasks that the new defaults change."""
+"""`context.cleanup()` and `context.fallback()`, and the steps that are refused without them."""
 
 import asyncio
 from contextlib import ExitStack, aclosing, closing, contextmanager, nullcontext, suppress
@@ -32,13 +32,6 @@ def effects():
     return Effects()
 
 
-@pytest.fixture(params=["1.0", "1.2"])
-def no_source(request, settings, monkeypatch):
-    """Use each set of defaults, and fail if any source is read."""
-    settings.DHARA = {"DEFAULTS": request.param}
-    monkeypatch.setattr(unwinding, "_read_source", lambda frame: pytest.fail("the source was read"))
-
-
 def finish(body, function=scripted):
     return resume(enqueue(body, function, max_attempts=2))
 
@@ -60,7 +53,7 @@ def deliver(effects, context, form="cleanup", fails=ALWAYS, error=Declined):
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("fails", "expected"), [(1, ["ship!", "ship"]), (ALWAYS, [*REFUNDED, "apology"])])
-def test_the_raise_after_a_cleanup_is_evaluated_once_and_only_at_the_end(effects, no_source, fails, expected):
+def test_the_raise_after_a_cleanup_is_evaluated_once_and_only_at_the_end(effects, fails, expected):
     def give_up():
         effects.append("apology")
         return KeyError()
@@ -79,12 +72,12 @@ def test_the_raise_after_a_cleanup_is_evaluated_once_and_only_at_the_end(effects
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("error", "expected"), [(Discard, ["ship!", "refund"]), (Snooze, ["ship!"] * 3 + ["ship"])])
-def test_cleanup_waits_exactly_if_another_run_follows(effects, no_source, error, expected):
+def test_cleanup_waits_exactly_if_another_run_follows(effects, error, expected):
     finish(partial(deliver, effects, fails=3, error=error))
     assert effects == expected
 
 
-def test_no_handler_sees_the_exception_of_a_waiting_cleanup_and_it_keeps_its_context(effects, no_source):
+def test_no_handler_sees_the_exception_of_a_waiting_cleanup_and_it_keeps_its_context(effects):
     def ship():
         try:
             raise KeyError("the reason")
@@ -133,7 +126,7 @@ def test_a_hook_sees_the_exception_of_a_waiting_cleanup(effects, settings, monke
 
 
 @pytest.mark.parametrize("in_own_frame", [False, True])
-def test_an_accident_between_two_cleanups_is_retried(effects, no_source, in_own_frame):
+def test_an_accident_between_two_cleanups_is_retried(effects, in_own_frame):
     divisors = [0]
 
     def body(context):
@@ -152,7 +145,7 @@ def test_an_accident_between_two_cleanups_is_retried(effects, no_source, in_own_
 
 
 @pytest.mark.parametrize(("error", "expected"), [(Discard, ["ship!", "refund"]), (Snooze, ["ship!"] * 3 + ["ship"])])
-def test_a_cleanup_in_a_nested_handler_waits_for_the_failed_step(effects, no_source, error, expected):
+def test_a_cleanup_in_a_nested_handler_waits_for_the_failed_step(effects, error, expected):
     def body(context):
         try:
             effects.step(context, "ship", 3, error)
@@ -169,7 +162,7 @@ def test_a_cleanup_in_a_nested_handler_waits_for_the_failed_step(effects, no_sou
 
 
 @pytest.mark.parametrize(("error", "tries"), [(Discard, ["ship!"]), (Snooze, ["ship!"] * 3 + ["ship"])])
-def test_an_outer_cleanup_respects_what_a_handler_asks_for(effects, no_source, error, tries):
+def test_an_outer_cleanup_respects_what_a_handler_asks_for(effects, error, tries):
     def body(context):
         try:
             effects.step(context, "ship", 3)
@@ -183,7 +176,7 @@ def test_an_outer_cleanup_respects_what_a_handler_asks_for(effects, no_source, e
     assert effects == [*tries, "release"]
 
 
-def test_an_outer_cleanup_does_not_wait_after_a_handler_has_given_up(effects, no_source):
+def test_an_outer_cleanup_does_not_wait_after_a_handler_has_given_up(effects):
     def body(context):
         try:
             deliver(effects, context)
@@ -197,7 +190,7 @@ def test_an_outer_cleanup_does_not_wait_after_a_handler_has_given_up(effects, no
     assert effects == [*REFUNDED, "release"]
 
 
-def test_a_fallback_inside_a_cleanup_waits_too(effects, no_source):
+def test_a_fallback_inside_a_cleanup_waits_too(effects):
     def body(context):
         try:
             effects.step(context, "ship", ALWAYS)
@@ -212,7 +205,7 @@ def test_a_fallback_inside_a_cleanup_waits_too(effects, no_source):
     assert (finish(body).state, effects) == ("DEAD", REFUNDED)
 
 
-def test_a_cleanup_may_handle_many_failures(effects, no_source):
+def test_a_cleanup_may_handle_many_failures(effects):
     def body(context):
         try:
             effects.step(context, "ship", ALWAYS)
@@ -230,7 +223,7 @@ def test_a_cleanup_may_handle_many_failures(effects, no_source):
     assert (len(finish(body).errors), effects) == (2, REFUNDED)
 
 
-def test_each_callback_of_an_exit_stack_has_its_attempts(effects, no_source):
+def test_each_callback_of_an_exit_stack_has_its_attempts(effects):
     def undo(context, *arguments):
         with context.cleanup():
             effects.step(context, *arguments)
@@ -244,7 +237,7 @@ def test_each_callback_of_an_exit_stack_has_its_attempts(effects, no_source):
 
 
 @pytest.mark.parametrize(("fails", "expected"), [(0, ["ship", "refund"]), (ALWAYS, REFUNDED)])
-def test_cleanup_in_a_generator(effects, no_source, fails, expected):
+def test_cleanup_in_a_generator(effects, fails, expected):
     def items(context):
         try:
             yield
@@ -261,7 +254,7 @@ def test_cleanup_in_a_generator(effects, no_source, fails, expected):
     assert effects == expected
 
 
-def test_cleanup_in_an_asynchronous_generator_and_another_asyncio_task(effects, no_source):
+def test_cleanup_in_an_asynchronous_generator_and_another_asyncio_task(effects):
     async def items(context):
         try:
             yield
@@ -279,7 +272,7 @@ def test_cleanup_in_an_asynchronous_generator_and_another_asyncio_task(effects, 
 
 @pytest.mark.parametrize(("form", "expected"), [("cleanup", REFUNDED), ("fallback", REFUNDED[1:]), ("", ["ship!"])])
 @pytest.mark.parametrize("is_inside", [False, True])
-def test_a_timeout_around_a_step_is_its_failure(effects, new_defaults, form, expected, is_inside):
+def test_a_timeout_around_a_step_is_its_failure(effects, form, expected, is_inside):
     async def ship(limit):
         effects.append("ship!")
         limit.reschedule(0)
@@ -306,7 +299,7 @@ def test_a_timeout_around_a_step_is_its_failure(effects, new_defaults, form, exp
     assert effects == expected
 
 
-def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_steps(effects, no_source):
+def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_steps(effects):
     def body(context, *, is_new=False):
         try:
             is_new and context.step("check", fail)
@@ -322,7 +315,7 @@ def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_step
     assert (resume(result).state, effects) == ("DEAD", ["ship"])
 
 
-def test_the_steps_from_before_a_repair_do_not_hinder_another_handler(effects, no_source):
+def test_the_steps_from_before_a_repair_do_not_hinder_another_handler(effects):
     def body(context):
         try:
             effects.step(context, "ship", ALWAYS, KeyError if effects[1:] else Declined)
@@ -341,7 +334,7 @@ def test_the_steps_from_before_a_repair_do_not_hinder_another_handler(effects, n
 # ------------------------------------------------------------------------------------------- without a declaration
 
 
-def test_an_undeclared_step_stops_the_task_until_the_code_is_fixed(effects, new_defaults):
+def test_an_undeclared_step_stops_the_task_until_the_code_is_fixed(effects):
     result = finish(partial(deliver, effects, form="", fails=1))
     assert all(f"with context.{form}():" in last_error(result) for form in ("cleanup", "fallback"))
     assert (effects, steps(result)) == (["ship!"], {})
@@ -358,7 +351,7 @@ def test_an_undeclared_step_stops_the_task_until_the_code_is_fixed(effects, new_
         lambda context: context.run("next", bind(str)),
     ],
 )
-def test_each_kind_of_step_needs_the_declaration_even_behind_another_exception(new_defaults, start):
+def test_each_kind_of_step_needs_the_declaration_even_behind_another_exception(start):
     def body(context):
         try:
             context.run("child", bind(fail, max_attempts=1))
@@ -373,7 +366,7 @@ def test_each_kind_of_step_needs_the_declaration_even_behind_another_exception(n
     assert "'next' was not run, because it starts while ValueError" in last_error(finish(body))
 
 
-def test_a_declaration_does_not_cover_a_later_failure(effects, new_defaults):
+def test_a_declaration_does_not_cover_a_later_failure(effects):
     def body(context):
         try:
             context.step("card", fail)
@@ -385,7 +378,7 @@ def test_a_declaration_does_not_cover_a_later_failure(effects, new_defaults):
 
 
 @pytest.mark.parametrize("error", [ConnectionError, Snooze, WaitTimeout])
-def test_an_exception_of_plain_code_needs_the_declaration(effects, new_defaults, error):
+def test_an_exception_of_plain_code_needs_the_declaration(effects, error):
     def body(context):
         try:
             raise error
@@ -396,7 +389,7 @@ def test_an_exception_of_plain_code_needs_the_declaration(effects, new_defaults,
     assert effects == []
 
 
-def test_a_wait_that_times_out_needs_no_declaration(effects, new_defaults):
+def test_a_wait_that_times_out_needs_no_declaration(effects):
     def body(context):
         try:
             context.receive("paid", timeout=1)
@@ -406,7 +399,7 @@ def test_a_wait_that_times_out_needs_no_declaration(effects, new_defaults):
     assert (finish(body).state, effects) == ("COMPLETED", ["cancel", "mail"])
 
 
-def test_a_cancellation_is_not_reported_as_a_missing_declaration(effects, new_defaults):
+def test_a_cancellation_is_not_reported_as_a_missing_declaration(effects):
     result = finish(partial(deliver, effects, form="", error=lambda: simulate_cancel() or Declined()))
     assert (result.state, [each for each in result.errors if each.exception_class is StepError]) == ("CANCELED", [])
 
@@ -415,89 +408,21 @@ def test_a_cancellation_is_not_reported_as_a_missing_declaration(effects, new_de
     ("form", "attempt", "error", "expected"),
     [("cleanup", 1, Suspended, []), ("cleanup", 20, Declined, ["refund"]), ("", 1, StepError, [])],
 )
-def test_a_direct_call_follows_the_same_rules(effects, new_defaults, form, attempt, error, expected):
+def test_a_direct_call_follows_the_same_rules(effects, form, attempt, error, expected):
     context = make_context(attempt=attempt, messages={"later": WaitTimeout})
     with pytest.raises(error):
         deliver(effects, context, form)
     assert (effects, context.metadata) == (["ship!", *expected], {})
 
 
-def test_the_inference_is_logged_once_for_each_function(effects, caplog):
-    step_failures._log_inference_once.cache_clear()
-    finish(partial(deliver, effects))
-    assert "source was read" not in caplog.text
-    finish(partial(deliver, effects, form="")), finish(partial(deliver, effects, form=""))
-    assert caplog.text.count("source was read") == 1
-
-
-def test_a_handler_that_snoozes_is_not_told_to_declare(effects, caplog):
-    def body(context):
-        try:
-            effects.step(context, "ship", 1)
-        except Declined:
-            effects.step(context, "note")
-            raise Snooze(1) from None
-
-    step_failures._log_inference_once.cache_clear()
-    assert finish(body).state == "COMPLETED"
-    assert "then snoozes" in caplog.text
-    assert "Put such steps" not in caplog.text
-
-
-# ------------------------------------------------------------------------------------- tasks from before the switch
-
-
-@pytest.mark.parametrize("form", ["", "cleanup", "fallback"])
-@pytest.mark.parametrize("cause", ["step", "plain code"])
-def test_a_task_that_waits_in_its_handler_finishes_after_the_switch(effects, request, form, cause):
-    def body(context, form=""):
-        try:
-            effects.step(context, "ship", ALWAYS) if cause == "step" else fail()
-        except (Declined, ValueError):
-            with getattr(context, form, nullcontext)():
-                context.receive("go")
-                effects.step(context, "refund")
-            raise
-
-    result = finish(body)
-    request.getfixturevalue("new_defaults"), deploy(result, partial(body, form=form)), send(result, "go")
-    assert "StepError" not in last_error(resume(result))
-    assert (effects, len(result.errors)) == (REFUNDED if cause == "step" else ["refund"], 2)
-
-
-def test_a_declaration_recognizes_the_mark_of_an_inferred_condition(request):
-    def old(context):
-        try:
-            Book.objects.get()
-        except Book.DoesNotExist:
-            context.receive("go")
-            context.step("report", int)
-
-    def new(context):
-        try:
-            Book.objects.get()
-        except Book.DoesNotExist:
-            with context.fallback():
-                context.receive("go")
-                context.step("report", int)
-
-    result = finish(old)
-    request.getfixturevalue("new_defaults"), deploy(result, new), send(result, "go")
-    assert resume(result).state == "COMPLETED"
-
-
 @pytest.mark.quick
-def test_a_replay_that_returns_early_is_dead(request):
-    """A task from before the switch keeps its rules."""
-    old = finish(lambda context: context.receive("go"))
-    request.getfixturevalue("new_defaults")
-    new = finish(lambda context: context.receive("go"))
-    for result in old, new:
-        deploy(result, lambda context: None), send(result, "go")
-    assert (resume(old).state, resume(new).state) == ("COMPLETED", "DEAD")
+def test_a_replay_that_returns_early_is_dead():
+    result = finish(lambda context: context.receive("go"))
+    deploy(result, lambda context: None), send(result, "go")
+    assert "This replay returns on another path" in last_error(resume(result))
 
 
-def test_the_retry_of_a_task_without_steps_does_not_look_for_any(new_defaults):
+def test_the_retry_of_a_task_without_steps_does_not_look_for_any():
     with CaptureQueriesContext(connection) as queries:
         assert finish(lambda context: 1 / context.failures).state == "COMPLETED"
     assert [query for query in queries if "dhara:step_read" in query["sql"]] == []
@@ -506,29 +431,6 @@ def test_the_retry_of_a_task_without_steps_does_not_look_for_any(new_defaults):
 # -------------------------------------------------------------------------------------------------------- from None
 
 SECRET = "hunter2"
-
-
-@pytest.mark.parametrize("form", ["known", "incomplete", "uncertain", "other cause"])
-def test_from_none_hides_the_cause_while_an_inferred_cleanup_waits(effects, form):
-    def body(context):
-        try:
-            effects.step(context, "ship", ALWAYS, partial(Declined, SECRET))
-        except Declined:
-            if form == "known":
-                effects.step(context, "refund")
-                raise KeyError from None
-            if form == "incomplete":
-                value = effects.step(context, "refund")
-                raise KeyError(value) from None
-            if form == "other cause":
-                effects.step(context, "refund")
-                raise KeyError from OSError()
-            if effects.step(context, "refund"):
-                raise Discard from None
-            raise partial(KeyError)("built") from None
-
-    assert [error for error in finish(body).errors if SECRET in error.traceback] == []
-    assert effects == REFUNDED
 
 
 def test_from_none_in_a_step_keeps_the_cause_out_of_its_stored_failure(effects):
@@ -544,7 +446,7 @@ def test_from_none_in_a_step_keeps_the_cause_out_of_its_stored_failure(effects):
 
 @pytest.mark.parametrize("is_step", [True, False])
 @pytest.mark.parametrize(("fails", "expected"), [(1, ["ship!", "ship"]), (ALWAYS, REFUNDED)])
-def test_the_plain_code_of_a_cleanup_waits_too(effects, no_source, is_step, fails, expected):
+def test_the_plain_code_of_a_cleanup_waits_too(effects, is_step, fails, expected):
     def body(context):
         try:
             effects.step(context, "ship", fails) if is_step else effects.do("ship", fails)()
@@ -558,7 +460,7 @@ def test_the_plain_code_of_a_cleanup_waits_too(effects, no_source, is_step, fail
 
 
 @pytest.mark.parametrize("how", ["wait", "deploy"])
-def test_a_cleanup_does_not_run_while_its_task_is_only_suspended(effects, no_source, how):
+def test_a_cleanup_does_not_run_while_its_task_is_only_suspended(effects, how):
     def body(context):
         try:
             if how == "wait":
@@ -573,7 +475,7 @@ def test_a_cleanup_does_not_run_while_its_task_is_only_suspended(effects, no_sou
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_plain_cleanup_waits_if_a_replay_fails_before_its_first_step(effects, no_source, is_async):
+def test_plain_cleanup_waits_if_a_replay_fails_before_its_first_step(effects, is_async):
     def connect(context):
         try:
             if context.lease == 2:
@@ -595,7 +497,7 @@ def test_plain_cleanup_waits_if_a_replay_fails_before_its_first_step(effects, no
     assert (result.state, len(result.errors), effects) == ("COMPLETED", 1, [])
 
 
-def test_a_cleanup_in_a_generator_does_not_run_while_its_task_is_only_suspended(effects, no_source):
+def test_a_cleanup_in_a_generator_does_not_run_while_its_task_is_only_suspended(effects):
     def rooms(context):
         try:
             yield "room"
@@ -611,7 +513,7 @@ def test_a_cleanup_in_a_generator_does_not_run_while_its_task_is_only_suspended(
     assert (finish(body).state, effects) == ("COMPLETED", ["release"])
 
 
-def test_an_error_that_replaces_a_discard_does_not_repeat_a_cleanup_without_steps(effects, no_source):
+def test_an_error_that_replaces_a_discard_does_not_repeat_a_cleanup_without_steps(effects):
     def body(context):
         try:
             effects.step(context, "ship", ALWAYS, Discard)
@@ -624,8 +526,7 @@ def test_an_error_that_replaces_a_discard_does_not_repeat_a_cleanup_without_step
 
 
 @pytest.mark.parametrize("timeout", [WaitTimeout, WaitTimeout("late")])
-def test_a_supplied_timeout_of_a_call_needs_no_declaration(effects, settings, timeout):
-    settings.DHARA = {"DEFAULTS": "1.2"}
+def test_a_supplied_timeout_of_a_call_needs_no_declaration(effects, timeout):
     context = make_context(calls={"quote": timeout})
     try:
         context.run("quote", bind(fail), timeout=1)

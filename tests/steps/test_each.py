@@ -83,7 +83,7 @@ def marks_first(failures):
 def test_a_row_that_has_left_the_query_and_fails_is_not_skipped_in_silence(place, error, is_put_back, replay):
     keys = books(3)
     result = enqueue(marks_first({keys[place]: [error()]}), max_attempts=5)
-    run_all(include_scheduled=True, replay=replay), result.refresh()
+    run_all(include_scheduled=True, replay=replay, raise_errors=False), result.refresh()
     [traceback] = [each.traceback for each in result.errors]
     assert (result.state, f"key {keys[place]}.\nThat row no longer matches" in traceback) == ("DEAD", True)
     Book.objects.filter(pk=keys[place]).update(reads=0 if is_put_back else 1)

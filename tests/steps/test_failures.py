@@ -19,7 +19,7 @@ from django.db import IntegrityError
 from django.db.models import Value
 from django.db.models.functions import Replace
 
-from django_dhara import retry, revive, send, task
+from django_dhara import revive, send, task
 from django_dhara.errors import (
     Cancel,
     Discard,
@@ -56,10 +56,19 @@ def effects():
 
 
 def finish(body, function=runs.scripted, *, replay=False, **options):
-    result = enqueue(body, function, **{"max_attempts": 3, **options})
-    run_all(replay=replay, include_scheduled=True)
+    return resume(enqueue(body, function, **{"max_attempts": 3, **options}), replay=replay)
+
+
+def resume(result, *, replay=False):
+    run_all(replay=replay, include_scheduled=True, raise_errors=False)
     result.refresh()
     return result
+
+
+def accept_changes(result):
+    assert "accept_changes=True" in last_error(result)
+    revive(result, accept_changes=True)
+    return resume(result)
 
 
 # -------------------------------------------------------------------------------------------------------- fallbacks
@@ -74,7 +83,7 @@ def test_a_fallback_runs_at_once_and_the_failed_step_does_not_run_again(effects,
             context.each("card", Book.objects, card) if kind == "each" else context.step("card", card, atomic=atomic)
         except Declined as error:
             codes.append(error.code)
-            effects.step(context, "wallet")
+            effects.fallback(context, "wallet")
         context.sleep("pause", 3600)
 
     Book.objects.create()
@@ -105,7 +114,8 @@ def test_each_try_of_one_name_is_replayed(effects, kind, replay):
                 context.each("pay", Book.objects, pay) if kind == "each" else context.step("pay", pay)
                 break
             except Declined:
-                context.sleep(f"pause-{number}", 60)
+                with context.fallback():
+                    context.sleep(f"pause-{number}", 60)
         context.sleep("end", 60)
         return number
 
@@ -121,7 +131,7 @@ def test_a_deferred_constraint_is_a_failure_of_its_step(effects, transactional_d
         try:
             context.step("book", lambda: Book.objects.create(shelf_id="missing").pk, atomic=True)
         except IntegrityError as error:
-            effects.step(context, type(error.__cause__).__name__)
+            effects.fallback(context, type(error.__cause__).__name__)
         context.sleep("pause", 3600)
 
     result = enqueue(body)
@@ -148,7 +158,7 @@ def test_a_message_does_not_change_its_mind_when_its_row_comes_or_goes(effects, 
             context.receive("parcel", returns=Parcel)
             effects.step(context, "ship")
         except PayloadError:
-            effects.step(context, "refund")
+            effects.fallback(context, "refund")
         context.sleep("pause", 3600)
 
     parcel = Parcel.objects.create() if is_there_at_first else Parcel()
@@ -175,7 +185,8 @@ def test_a_step_that_a_timeout_has_canceled_does_not_run_again(effects, form):
                 await (asyncio.wait_for(step, 60) if form == "wait_for" else step)
         except TimeoutError:
             if form != "after the handler":
-                await context.astep("wallet", effects.do("wallet"))
+                with context.fallback():
+                    await context.astep("wallet", effects.do("wallet"))
         if form == "after the handler":
             await context.astep("wallet", effects.do("wallet"))
         await context.asleep("pause", 3600)
@@ -189,7 +200,7 @@ def test_a_stored_failure_that_ends_the_run_makes_the_task_dead_at_once(effects)
         try:
             effects.step(context, "card", 1)
         except Declined:
-            if effects.step(context, "wallet"):
+            if effects.fallback(context, "wallet"):
                 return
             raise
 
@@ -243,7 +254,8 @@ def test_a_replayed_timeout_cancels_the_step_again(effects, inner):
             return "inner"
         finally:
             if inner == "finally":
-                await context.astep("unlock", effects.do("unlock"))
+                with context.fallback():
+                    await context.astep("unlock", effects.do("unlock"))
 
     async def body(context):
         await context.astep("start", int)
@@ -365,7 +377,7 @@ def test_a_fallback_may_snooze(effects):
         try:
             effects.step(context, "card", 1)
         except Declined:
-            effects.step(context, "wallet", 1, Snooze)
+            effects.fallback(context, "wallet", 1, Snooze)
 
     assert (finish(body).state, effects) == ("COMPLETED", ["card!", "wallet!", "wallet"])
 
@@ -383,7 +395,7 @@ def test_unusual_exceptions_are_replayed(effects, error, kind):
         try:
             context.step("card", card) if kind == "step" else context.each("card", Book.objects, card)
         except error:
-            effects.step(context, "wallet")
+            effects.fallback(context, "wallet")
         context.sleep("pause", 3600)
 
     Book.objects.create()
@@ -396,7 +408,7 @@ def test_a_replay_gets_the_exception_as_it_was_before_the_function_changed_it(ef
             effects.step(context, "all", 1, lambda: Declined(unpaid=["ann", "bob"]))
         except Declined as error:
             while error.unpaid:
-                effects.step(context, error.unpaid.pop(0))
+                effects.fallback(context, error.unpaid.pop(0))
 
     assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["all!", "ann", "bob"])
 
@@ -424,10 +436,11 @@ def test_a_replay_that_needs_a_missing_attribute_is_stopped(effects):
         try:
             effects.step(context, "card", 1, partial(Declined, response=object()))
         except Declined as error:
-            effects.step(context, "wallet")
-            context.sleep("pause", 3600)
-            with suppress(Exception):
-                effects.step(context, "has response" if getattr(error, "response", None) else "has none")
+            with context.fallback():
+                effects.step(context, "wallet")
+                context.sleep("pause", 3600)
+                with suppress(Exception):
+                    effects.step(context, "has response" if getattr(error, "response", None) else "has none")
 
     assert "the attribute 'response' of a step's exception" in last_error(finish(body))
     assert effects == ["card!", "wallet"]
@@ -490,46 +503,29 @@ def test_a_timeout_error_of_an_async_step_is_its_failure(effects):
 
 
 @REPLAY
-def test_a_handler_that_snoozes_runs_its_steps_and_tries_again(effects, replay):
-    def body(context):
-        try:
-            effects.step(context, "download", 2)
-        except Declined:
-            effects.step(context, "request")
-            raise Snooze(60) from None
-
-    result = finish(body, replay=replay)
-    assert (result.state, result.errors, effects) == (
-        "COMPLETED",
-        [],
-        ["download!", "request", "download!", "download"],
-    )
-
-
-@REPLAY
 @pytest.mark.parametrize("is_cleanup", [False, True])
 def test_a_snooze_that_no_replay_could_get_past_ends_the_task(effects, replay, is_cleanup):
     def fall_back(context):
         try:
             effects.step(context, "ship", ALWAYS)
         except Declined as error:
-            effects.step(context, "note")
+            effects.fallback(context, "note")
             if error.code == 51:
                 raise Snooze(3600) from None
-            effects.step(context, "refund")
+            effects.fallback(context, "refund")
 
     def clean_up(context):
         try:
             try:
                 effects.step(context, "ship", ALWAYS)
             finally:
-                effects.step(context, "note")
+                effects.cleanup(context, "note")
         except Declined as error:
             if error.code == 51:
                 raise Snooze(3600) from None
 
     result = enqueue(clean_up if is_cleanup else fall_back, max_attempts=1)
-    run_all(replay=replay), result.refresh()
+    run_all(replay=replay, raise_errors=False), result.refresh()
     assert "This Snooze might be repeated forever" in last_error(result)
     assert effects == ["ship!", "note"]
 
@@ -543,7 +539,7 @@ def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
             effects.do("check", ALWAYS * (cause == "plain code"))()
             context.receive("paid", timeout=0) if cause == "a wait" else effects.step(context, "card", 1)
         except (Declined, TaskFailed, WaitTimeout):
-            effects.step(context, "wallet")
+            effects.fallback(context, "wallet")
             context._run.stop_reasons |= {Stop.DRAINING} if cause == "a stopping worker" else set()
             try:
                 effects.do("ask", cause == "other code", KeyError)()
@@ -553,32 +549,8 @@ def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
                 raise Snooze(3600) from None
 
     result = enqueue(body)
-    run_all(), result.refresh()
+    run_all(replay=False, raise_errors=False), result.refresh()
     assert (result.state, result.errors, "wallet" in effects) == ("PENDING", [], True)
-
-
-@pytest.mark.parametrize(("method", "arguments"), [("sleep", [60]), ("receive", []), ("run", [add.bind(1, 2)])])
-def test_a_handler_that_snoozes_cannot_wait(effects, method, arguments):
-    def body(context):
-        try:
-            effects.step(context, "ship", 1)
-        except Declined:
-            getattr(context, method)("approval", *arguments)
-            raise Snooze(60) from None
-
-    assert "'approval' waits in a handler that ends with a Snooze" in last_error(finish(body))
-    assert effects == ["ship!"]
-
-
-def test_a_raise_on_the_line_of_a_fallback_is_conditional(effects):
-    def body(context):
-        try:
-            effects.step(context, "card", 1)
-        except Declined:
-            if effects.step(context, "wallet"): raise Snooze(60) from None  # fmt: skip  # noqa: E701
-        context.sleep("pause", 3600)
-
-    assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["card!", "wallet"])
 
 
 def test_a_failure_is_stored_if_its_handler_does_not_get_to_its_snooze(effects):
@@ -587,7 +559,7 @@ def test_a_failure_is_stored_if_its_handler_does_not_get_to_its_snooze(effects):
             try:
                 effects.step(context, "download", 1)
             except Declined:
-                effects.step(context, "request", ALWAYS, KeyError)
+                effects.fallback(context, "request", ALWAYS, KeyError)
                 raise Snooze(60) from None
         effects.step(context, "give up")
         context.sleep("pause", 3600)
@@ -650,7 +622,7 @@ def test_nothing_is_used_after_a_generator_has_released_it(effects, fails, is_cl
         try:
             yield from range(2)
         finally:
-            effects.step(context, "release")
+            effects.cleanup(context, "release")
 
     def body(context):
         with ExitStack() as stack:
@@ -669,7 +641,7 @@ def test_a_failed_step_keeps_its_retries_in_a_loop_over_a_closed_generator(effec
         try:
             yield 1
         finally:
-            effects.step(context, "release")
+            effects.cleanup(context, "release")
 
     def body(context):
         with closing(pages(context)) as numbers:
@@ -694,7 +666,8 @@ def test_the_cleanup_of_an_asynchronous_generator_runs_once_or_is_refused(effect
         try:
             yield 1
         finally:
-            await context.astep("release", effects.do("release"))
+            with context.cleanup():
+                await context.astep("release", effects.do("release"))
 
     async def body(context):
         async with AsyncExitStack() if not is_closed else aclosing(numbers := pages(context)):
@@ -712,7 +685,8 @@ def test_a_failure_that_was_handled_is_not_retried_when_a_generator_is_closed(ef
         try:
             yield 1
         finally:
-            await context.astep("release", effects.do("release"))
+            with context.cleanup():
+                await context.astep("release", effects.do("release"))
 
     async def body(context):
         async with aclosing(pages(context)) as numbers:
@@ -746,11 +720,11 @@ def test_a_soft_timeout_does_not_leave_a_step_in_progress(effects, monkeypatch):
 def test_cleanup_keeps_the_retries_of_an_exception_that_an_outer_handler_may_let_pass(effects):
     def body(context):
         try:
-            in_finally(lambda: effects.step(context, "use", 1), lambda: effects.step(context, "release"))
+            in_finally(lambda: effects.step(context, "use", 1), lambda: effects.cleanup(context, "release"))
         except Declined as error:
             if error.code == 51:
                 raise
-            effects.step(context, "fallback")
+            effects.fallback(context, "fallback")
 
     assert (finish(body).state, effects) == ("COMPLETED", ["use!", "use", "release"])
 
@@ -820,22 +794,6 @@ def in_except_star(work, release):
     release()
 
 
-def in_except_whose_branches_all_raise(work, release):
-    try:
-        work()
-    except Declined as error:
-        release()
-        match error.code:
-            case 0:
-                raise Discard from error
-            case _:
-                if error.code:
-                    raise
-                else:  # noqa: RET506
-                    raise ValueError from error
-    release()
-
-
 def below_handlers_that_do_not_recover(work, release):
     try:
         in_finally(work, release)
@@ -855,7 +813,6 @@ CLEANUPS = pytest.mark.parametrize(
         in_exit,
         in_except,
         in_except_with_another_error,
-        in_except_whose_branches_all_raise,
         below_handlers_that_do_not_recover,
     ],
 )
@@ -872,7 +829,7 @@ def test_cleanup_waits_for_the_last_attempt(effects, cleanup, source, fails):
             effects.step(context, "use", fails)
 
         effects.step(context, "rent")
-        cleanup(use, lambda: effects.step(context, "release"))
+        cleanup(use, lambda: effects.cleanup(context, "release"))
 
     result = finish(body)
     assert effects == ["rent", "use!", "use!", "use" if fails == 2 else "use!", "release"]
@@ -887,8 +844,9 @@ def test_async_cleanup_waits_for_the_last_attempt(effects, form):
         try:
             await step("use", effects.do("use", 1))
         finally:
-            release = step("release", effects.do("release"))
-            await (asyncio.shield(release) if form == "shield" else release)
+            with context.cleanup():
+                release = step("release", effects.do("release"))
+                await (asyncio.shield(release) if form == "shield" else release)
 
     assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use!", "use", "release"])
 
@@ -900,298 +858,10 @@ def test_cleanup_after_a_timeout_of_plain_code_waits_for_the_last_attempt(effect
                 await asyncio.sleep(0)
                 await context.astep("use", effects.do("use"))
             finally:
-                await context.astep("release", effects.do("release"))
+                with context.cleanup():
+                    await context.astep("release", effects.do("release"))
 
     assert (finish(body, ascripted).state, effects) == ("COMPLETED", ["use", "release"])
-
-
-def test_a_postponed_cleanup_keeps_the_delay_that_its_handler_asks_for(effects):
-    def body(context):
-        try:
-            effects.step(context, "call", 1)
-        except Declined as error:
-            effects.step(context, "record")
-            raise Retry(error.code * 60) from error
-
-    enqueue(body)
-    [run] = work()
-    assert (run.outcome.verb, run.outcome.delay, effects) == ("fail", 3060, ["call!"])
-
-
-def test_a_postponed_cleanup_keeps_its_delay_even_if_the_message_is_not_known_yet(effects):
-    def body(context):
-        try:
-            effects.step(context, "call", 1)
-        except Declined as error:
-            raise Retry(60 * max(context.attempt, error.code), effects.step(context, "record")) from error
-
-    enqueue(body)
-    [run] = work()
-    assert (run.outcome.delay, effects) == (3060, ["call!"])
-
-
-class Wrapped(Exception):
-    def __init__(self, ticket):
-        super().__init__(ticket["id"])
-
-
-@task(takes_context=True, backoff=retry.by_exception({Wrapped: None, Declined: 0}))
-def never_retries_wrapped(context, key):
-    return runs.scripted.func(context, key)
-
-
-def translate(cls):
-    return cls({"id": 1})
-
-
-def by_factory(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        cleanup()
-        raise translate(cls) from error
-
-
-def by_earlier_variable(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        outgoing = cls({"id": 1})
-        cleanup()
-        raise outgoing from error
-
-
-def by_method(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        cleanup()
-        raise cls({"id": 1}).with_traceback(None) from error
-
-
-def by_condition(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        cleanup()
-        raise (cls({"id": 1}) if error.code else error) from None
-
-
-def by_value_of_the_step(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        ticket = {"id": cleanup()}
-        raise cls(ticket) from error
-
-
-def by_later_variable(cls, cleanup, error):
-    try:
-        raise error
-    except Declined:
-        cleanup()
-        outgoing = cls({"id": 1})
-        raise outgoing from None
-
-
-@pytest.mark.parametrize("ending", ["discard", "policy", "retry"])
-@pytest.mark.parametrize(
-    "handle", [by_factory, by_earlier_variable, by_method, by_condition, by_value_of_the_step, by_later_variable]
-)
-def test_each_form_of_a_raise_after_a_cleanup_decides_whether_the_step_is_retried(effects, handle, ending):
-    def body(context):
-        try:
-            effects.step(context, "payout", 1)
-        except Declined as error:
-            handle(Discard if ending == "discard" else Wrapped, partial(effects.step, context, "flag"), error)
-
-    result = finish(body, never_retries_wrapped if ending == "policy" else runs.scripted)
-    is_retried = ending == "retry" and handle is not by_later_variable  # that one cannot be known in time
-    assert (result.state, effects) == (
-        ("COMPLETED", ["payout!", "payout"]) if is_retried else ("DEAD", ["payout!", "flag"])
-    )
-
-
-def in_a_branch(context, effects, block):
-    try:
-        effects.step(context, "charge", 1)
-    except Declined as error:
-        effects.step(context, "release")
-        if error.code == "fraud":
-            raise block() from error
-        else:  # noqa: RET506
-            raise
-
-
-def in_an_argument_in_a_branch(context, effects, block):
-    try:
-        effects.step(context, "charge", 1)
-    except Declined as error:
-        effects.step(context, "release")
-        if error.code == "fraud":
-            raise ValueError(block()) from error
-        else:  # noqa: RET506
-            raise
-
-
-def after_another_raise(context, effects, block):
-    try:
-        effects.step(context, "charge", 1)
-    except Declined as error:
-        effects.step(context, "release")
-        if error.code != "fraud":
-            raise
-        raise ValueError(block()) from error
-
-
-@pytest.mark.parametrize("program", [in_a_branch, in_an_argument_in_a_branch, after_another_raise])
-def test_a_raise_that_is_not_reached_calls_no_function(effects, program):
-    result = finish(partial(program, effects=effects, block=partial(effects.append, "blocked")))
-    assert (result.state, effects) == ("COMPLETED", ["charge!", "charge"])
-
-
-def test_the_old_value_of_a_variable_does_not_decide_what_a_handler_raises(effects):
-    def body(context):
-        is_refunded = False
-        try:
-            effects.step(context, "ship", 1)
-        except Declined as error:
-            is_refunded = not bool(
-                effects.step(context, "refund") == "a value that is long enough to put the step on a line of its own"
-            )
-            raise (Discard("refunded") if is_refunded else error) from None
-
-    assert (finish(body).state, effects) == ("DEAD", ["ship!", "refund"])
-
-
-def test_no_handler_sees_an_exception_whose_arguments_are_not_known_yet(effects):
-    def body(context):
-        try:
-            try:
-                effects.step(context, "ship", 1)
-            except Declined as error:
-                ticket = {"id": effects.step(context, "ticket")}
-                raise Wrapped(ticket) from error
-        except Wrapped as wrapped:
-            effects.append(wrapped.args)
-            raise
-
-    result = finish(body)
-    assert (result.state, effects) == ("COMPLETED", ["ship!", "ship"])
-    assert "not known until the cleanup steps have run" in result.errors[0].traceback
-
-
-def test_a_function_in_a_raise_may_itself_raise_a_retry(effects):
-    def later():
-        raise Retry(3000)
-
-    def body(context):
-        try:
-            effects.step(context, "ship", 1)
-        except Declined:
-            effects.step(context, "refund")
-            raise later() from None
-
-    enqueue(body)
-    [run] = work()
-    assert (run.outcome.delay, effects) == (3000, ["ship!"])
-
-
-def test_a_function_in_a_raise_may_return_the_cause_of_the_exception(effects):
-    root = ConnectionError()
-
-    def find_root(error):
-        return error.__cause__
-
-    def ship():
-        raise Declined from root
-
-    def body(context):
-        try:
-            context.step("ship", ship)
-        except Declined as error:
-            effects.step(context, "refund")
-            raise find_root(error)  # noqa: B904
-
-    assert (finish(body).state, effects, root.__cause__) == ("DEAD", ["refund"], None)
-
-
-def ends_with_a_function(ship, headers):
-    try:
-        ship()
-    except Declined as error:
-        if error.code == "fraud":
-            raise Discard from error
-        raise translate(Wrapped) from error
-
-
-def ends_with_a_retry(ship, headers):
-    try:
-        ship()
-    except Declined as error:
-        if error.code == "fraud":
-            raise Discard from error
-        raise Retry(int(headers.get("Retry-After"))) from error
-
-
-def ends_with_a_snooze(ship, headers):
-    try:
-        ship()
-    except Declined as error:
-        if error.code == "fraud":
-            raise Discard from error
-        raise Snooze(int(headers.get("Retry-After"))) from error
-
-
-@pytest.mark.parametrize("handle", [ends_with_a_function, ends_with_a_retry, ends_with_a_snooze])
-def test_a_raise_after_a_branch_that_is_not_taken_keeps_the_retries_and_the_delay(effects, handle):
-    def ship(context):
-        try:
-            effects.step(context, "ship", 1)
-        finally:
-            effects.step(context, "release")
-
-    result = enqueue(lambda context: handle(partial(ship, context), {"Retry-After": "3000"}))
-    run, *_ = work()
-    run_all(include_scheduled=True)
-    result.refresh()
-    assert (result.state, effects) == ("COMPLETED", ["ship!", "ship", "release"])
-    assert (run.outcome.delay == 3000) is (handle is not ends_with_a_function)
-
-
-@pytest.mark.parametrize("is_built", [False, True])
-def test_the_error_of_an_attempt_whose_cleanup_waits_has_its_message_and_its_cause(effects, is_built):
-    def built(context):
-        try:
-            effects.step(context, "ship", 1)
-        except Declined as error:
-            refund_or_alert(context, effects)
-            raise translate(Wrapped) from error
-
-    def after_a_branch(context):
-        try:
-            effects.step(context, "ship", 1)
-        except Declined as error:
-            refund_or_alert(context, effects)
-            if error.code == "fraud":
-                raise Discard from error
-            raise Wrapped({"id": len("a")}) from error
-
-    [error] = finish(built if is_built else after_a_branch).errors
-    assert ("Declined: " in error.traceback, error.traceback.strip().endswith("Wrapped: 1")) == (True, True)
-
-
-def test_an_exception_that_a_handler_raises_from_a_variable_keeps_its_own_cause(effects):
-    prepared = Discard("no funds")
-
-    def body(context):
-        try:
-            effects.step(context, "charge", ALWAYS)
-        except Declined:
-            effects.step(context, "release")
-            raise [prepared][0]  # noqa: B904
-
-    assert (finish(body).state, effects, prepared.__cause__) == ("DEAD", ["charge!", "release"], None)
 
 
 def test_a_class_in_an_attribute_of_an_exception_is_the_same_in_a_replay(effects):
@@ -1199,22 +869,11 @@ def test_a_class_in_an_attribute_of_an_exception_is_the_same_in_a_replay(effects
         try:
             effects.step(context, "card", 1, partial(Declined, gateway=Effects))
         except Declined as error:
-            context.sleep("pause", 3600)
+            with context.fallback():
+                context.sleep("pause", 3600)
             return error.gateway is Effects
 
     assert finish(body).return_value is True
-
-
-def test_a_raise_after_a_cleanup_gets_the_items_of_its_iterator(effects):
-    def body(context):
-        reasons = iter(["no", "funds"])
-        try:
-            effects.step(context, "charge", ALWAYS)
-        except Declined as error:
-            effects.step(context, "release")
-            raise Discard(" ".join(reasons)) from error
-
-    assert "Discard: no funds" in last_error(finish(body))
 
 
 @REPLAY
@@ -1224,24 +883,11 @@ def test_a_step_may_be_an_argument_of_the_raise_in_a_handler(effects, cls, repla
         try:
             effects.step(context, "charge", ALWAYS)
         except Declined as error:
-            raise cls(effects.step(context, "ticket") or 7) from error
+            raise cls(effects.cleanup(context, "ticket") or 7) from error
 
     result = finish(body, max_attempts=2, replay=replay)
-    assert effects == ["charge!"] * (1 if cls is Discard else 2) + ["ticket"]
-    assert "RecursionError" not in last_error(result)
-
-
-def test_a_snooze_may_take_its_delay_from_a_step_of_its_handler(effects):
-    def body(context):
-        try:
-            effects.step(context, "call", 1)
-        except Declined:
-            seconds = context.step("delay", lambda: 7)
-            raise Snooze(seconds) from None
-
-    enqueue(body)
-    [run] = work()
-    assert (run.outcome.verb, run.outcome.delay) == ("snooze", 7)
+    assert effects == ["charge!", "charge!", "ticket"]
+    assert (result.state, result.errors[-1].exception_class) == ("DEAD", cls)
 
 
 def caught_further_out(work, release):
@@ -1277,8 +923,8 @@ def fallback_with_its_own_finally(work, release):
 @pytest.mark.parametrize(
     "cleanup", [caught_further_out, suppressed_further_out, given_up, fallback_with_its_own_finally]
 )
-def test_cleanup_does_not_wait_if_the_run_would_not_be_retried(effects, cleanup):
-    result = finish(lambda c: cleanup(lambda: effects.step(c, "use", 1), lambda: effects.step(c, "release")))
+def test_a_fallback_does_not_wait_wherever_it_is_declared(effects, cleanup):
+    result = finish(lambda c: cleanup(lambda: effects.step(c, "use", 1), lambda: effects.fallback(c, "release")))
     assert (effects, result.state) == (["use!", "release"], "DEAD" if cleanup is given_up else "COMPLETED")
 
 
@@ -1295,7 +941,7 @@ def test_cleanup_runs_only_if_no_other_run_follows(effects, error, options, expe
     if "backoff" in options:
         monkeypatch.setattr("django_dhara.run.backoff.get_retry_delay", lambda *arguments: None)
         options = {}
-    body = lambda c: in_finally(lambda: effects.step(c, "use", 1, error), lambda: effects.step(c, "release"))  # noqa: E731
+    body = lambda c: in_finally(lambda: effects.step(c, "use", 1, error), lambda: effects.cleanup(c, "release"))  # noqa: E731
     finish(body, **options)
     assert effects == expected
 
@@ -1305,7 +951,7 @@ def test_a_postponed_cleanup_does_not_appear_in_the_traceback_of_the_failure(eff
         effects.step(context, "use", 1)
 
     def release(context):
-        effects.step(context, "release")
+        effects.cleanup(context, "release")
 
     [error] = finish(lambda c: in_finally(partial(use, c), partial(release, c))).errors
     assert ", in use\n" in error.traceback
@@ -1314,7 +960,7 @@ def test_a_postponed_cleanup_does_not_appear_in_the_traceback_of_the_failure(eff
 
 def test_a_dead_child_can_be_repaired_while_the_cleanup_of_its_caller_waits(effects):
     call = bind(lambda context: effects.do("ship", 1, Discard)())
-    result = enqueue(lambda c: in_finally(lambda: c.run("ship", call), lambda: effects.step(c, "release")))
+    result = enqueue(lambda c: in_finally(lambda: c.run("ship", call), lambda: effects.cleanup(c, "release")))
     assert [runs.run_next().outcome.verb for _ in range(3)] == ["snooze", "discard", "fail"]
     result.flow.revive(), work()
     assert (outcome(result), effects) == (None, ["ship!", "ship", "release"])
@@ -1328,11 +974,11 @@ def test_no_step_runs_after_the_cleanup_for_an_exception_of_plain_code(effects, 
 
     def body(context):
         if error is Declined:
-            return in_finally(lambda: use(context), lambda: effects.step(context, "release"))
+            return in_finally(lambda: use(context), lambda: effects.cleanup(context, "release"))
         try:
             use(context)
         except SoftTimeout:
-            effects.step(context, "release")
+            effects.fallback(context, "release")
         return context.sleep("pause", 3600)
 
     result = finish(body, max_attempts=1)
@@ -1348,7 +994,7 @@ def test_the_same_exception_at_an_earlier_step_is_not_taken_for_the_one_that_was
         effects.step(context, "use")
         raise Declined
 
-    result = finish(lambda c: in_finally(lambda: use(c), lambda: effects.step(c, "release")), max_attempts=1)
+    result = finish(lambda c: in_finally(lambda: use(c), lambda: effects.cleanup(c, "release")), max_attempts=1)
     revive(result), work(), result.refresh()
     assert "This run has failed on another path" in last_error(result)
 
@@ -1358,14 +1004,14 @@ def refund_after_lookup(context, effects):
         effects.do("lookup", 1)()
         effects.step(context, "ship")
     except Declined:
-        effects.step(context, "refund")
+        effects.fallback(context, "refund")
 
 
 def refund_and_return(context, effects):
     try:
         effects.do("lookup", 1)()
     except Declined:
-        return effects.step(context, "refund")
+        return effects.fallback(context, "refund")
     return effects.step(context, "ship")
 
 
@@ -1377,7 +1023,7 @@ def refund_after_helper(context, effects):
     try:
         look_up_and_ship()
     except Declined:
-        effects.step(context, "refund")
+        effects.fallback(context, "refund")
 
 
 @pytest.mark.parametrize("program", [refund_after_lookup, refund_and_return, refund_after_helper])
@@ -1394,7 +1040,7 @@ def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_fallback(effect
             effects.step(context, "ship")
             context.sleep("pause", 3600)
         except Declined:
-            effects.step(context, "refund")
+            effects.fallback(context, "refund")
 
     assert (finish(body).state, effects) == ("COMPLETED", ["ship"])
 
@@ -1422,16 +1068,19 @@ def refund_in_an_exit_stack(work, refund):
         undo.pop_all()
 
 
-@pytest.mark.parametrize("compensate", [refund_and_raise, refund_and_discard, refund_in_an_exit_stack])
+@pytest.mark.parametrize(
+    ("compensate", "form"),
+    [(refund_and_raise, "cleanup"), (refund_and_discard, "fallback"), (refund_in_an_exit_stack, "cleanup")],
+)
 @pytest.mark.parametrize("fails", [1, ALWAYS])
-def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_compensation(effects, compensate, fails):
+def test_an_exception_of_plain_code_in_a_replay_does_not_start_a_compensation(effects, compensate, form, fails):
     def body(context):
         def ship():
             if 1 < context.lease <= 1 + fails:
                 raise Declined
             effects.step(context, "ship")
 
-        compensate(ship, lambda: effects.step(context, "refund"))
+        compensate(ship, lambda: getattr(effects, form)(context, "refund"))
         context.sleep("pause", 3600)
 
     result = finish(body)
@@ -1451,38 +1100,13 @@ def test_a_handler_that_leaves_does_not_undo_the_steps_after_its_try(effects, en
             check_stock(lease)
         except Declined as error:
             if ending == "return":
-                return effects.step(context, "refund")
-            effects.step(context, "refund")
+                return effects.fallback(context, "refund")
+            (effects.fallback if ending == "Discard" else effects.cleanup)(context, "refund")
             raise Discard if ending == "Discard" else error from None
         effects.step(context, "ship")
         return context.sleep("pause", 3600)
 
     assert (finish(body).state, effects) == ("DEAD", ["ship"])
-
-
-def test_a_fallback_runs_at_once_unless_every_branch_would_be_retried(effects):
-    def body(context):
-        try:
-            effects.step(context, "card", 1)
-        except Declined as error:
-            effects.step(context, "wallet")
-            match error.code:
-                case "fraud":
-                    raise
-        assert effects[:2] == [  # pytest rewrites this, which must not count as a change of the source
-            "card!",
-            "wallet",
-        ]
-        try:
-            effects.step(context, "ship", 1)
-        except Declined as error:
-            effects.step(context, "refund")
-            if error.code:
-                raise Discard from error
-            else:  # noqa: RET506
-                raise Cancel from error
-
-    assert (finish(body).state, effects) == ("DEAD", ["card!", "wallet", "ship!", "refund"])
 
 
 @REPLAY
@@ -1491,14 +1115,18 @@ def test_a_fallback_runs_at_once_unless_every_branch_would_be_retried(effects):
 def test_each_callback_of_an_exit_stack_has_attempts_of_its_own(effects, function, ship_fails, replay):
     def body(context):
         with ExitStack() as undo:
-            undo.callback(effects.step, context, "release")
-            undo.callback(context.step, "refund", effects.do("refund", 2))
+            undo.callback(effects.cleanup, context, "release")
+            undo.callback(effects.cleanup, context, "refund", 2)
             effects.step(context, "ship", ship_fails)
+
+    async def clean_up(context, name, fails=0):
+        with context.cleanup():
+            await context.astep(name, effects.do(name, fails))
 
     async def abody(context):
         async with AsyncExitStack() as undo:
-            undo.push_async_callback(context.astep, "release", effects.do("release"))
-            undo.push_async_callback(context.astep, "refund", effects.do("refund", 2))
+            undo.push_async_callback(clean_up, context, "release")
+            undo.push_async_callback(clean_up, context, "refund", 2)
             await context.astep("ship", effects.do("ship", ship_fails))
 
     result = finish(abody if function is ascripted else body, function, replay=replay)
@@ -1508,7 +1136,7 @@ def test_each_callback_of_an_exit_stack_has_attempts_of_its_own(effects, functio
 
 def refund_or_alert(context, effects):
     try:
-        effects.step(context, "refund")
+        effects.cleanup(context, "refund")
     except Exception:
         effects.append("alert")
 
@@ -1518,7 +1146,7 @@ def guarded_in_the_handler(context, effects):
         effects.step(context, "ship", ALWAYS)
     except Declined:
         try:
-            effects.step(context, "refund")
+            effects.cleanup(context, "refund")
         except Exception:
             effects.append("alert")
         raise
@@ -1543,7 +1171,7 @@ def guarded_by_a_context_manager(context, effects):
         effects.step(context, "ship", ALWAYS)
     except Declined:
         with alerting():
-            effects.step(context, "refund")
+            effects.cleanup(context, "refund")
         raise
 
 
@@ -1552,7 +1180,8 @@ def guarded_after_other_cleanup(context, effects):
         try:
             effects.step(context, "ship", ALWAYS)
         finally:
-            context.step("release", lambda: None)
+            with context.cleanup():
+                context.step("release", lambda: None)
     except Declined:
         refund_or_alert(context, effects)
         raise
@@ -1561,7 +1190,7 @@ def guarded_after_other_cleanup(context, effects):
 def guarded_in_an_exit_stack(context, effects):
     with ExitStack() as undo:
         undo.callback(refund_or_alert, context, effects)
-        undo.callback(context.step, "release", lambda: None)
+        undo.callback(Effects().cleanup, context, "release")
         effects.step(context, "ship", ALWAYS)
 
 
@@ -1570,7 +1199,7 @@ def guarded_by_a_finally_that_raises(context, effects):
         effects.step(context, "ship", ALWAYS)
     except Declined as error:
         try:
-            effects.step(context, "refund")
+            effects.cleanup(context, "refund")
         finally:
             raise error
 
@@ -1579,10 +1208,11 @@ async def guarded_in_a_coroutine(context, effects):
     try:
         await context.astep("ship", effects.do("ship", ALWAYS))
     except Declined:
-        try:
-            await asyncio.wait_for(context.astep("refund", effects.do("refund")), 60)
-        except Exception:
-            effects.append("alert")
+        with context.cleanup():
+            try:
+                await asyncio.wait_for(context.astep("refund", effects.do("refund")), 60)
+            except Exception:
+                effects.append("alert")
         raise
 
 
@@ -1592,21 +1222,6 @@ def test_a_handler_around_a_cleanup_step_sees_nothing_while_the_step_waits_for_t
     result = finish(partial(program, effects=effects), function)
     assert (result.state, effects) == ("DEAD", ["ship!", "ship!", "ship!", "refund"])
     assert {error.exception_class for error in result.errors} == {Declined}
-
-
-def test_an_outer_handler_sees_each_failed_attempt_although_the_cleanup_waits(effects):
-    def body(context):
-        try:
-            try:
-                effects.step(context, "ship", 2)
-            finally:
-                effects.step(context, "release")
-        except Declined:
-            effects.append("logged")
-            raise
-
-    finish(body)
-    assert effects == ["ship!", "logged", "ship!", "logged", "ship", "release"]
 
 
 class Slot(pydantic.BaseModel):
@@ -1629,7 +1244,7 @@ def test_a_message_is_converted_and_validated_only_once(effects, replay, monkeyp
         try:
             slot = context.receive("slot", returns=Slot)
         except PayloadError:
-            return effects.step(context, "refund")
+            return effects.fallback(context, "refund")
         effects.step(context, f"ship {slot.id}")
         context.sleep("pause", 3600)
         return slot.hour
@@ -1645,14 +1260,14 @@ def added_in_the_try(context, effects, check):
         check()
         context.step("ship", effects.do("ship"))
     except (Declined, WaitTimeout):
-        effects.step(context, "refund")
+        effects.fallback(context, "refund")
 
 
 def added_before_a_return(context, effects, check):
     try:
         check()
     except (Declined, WaitTimeout):
-        effects.step(context, "refund")
+        effects.fallback(context, "refund")
         return
     context.step("ship", effects.do("ship"))
 
@@ -1665,7 +1280,7 @@ def added_in_a_helper(context, effects, check):
     try:
         deliver()
     except (Declined, WaitTimeout):
-        effects.step(context, "refund")
+        effects.cleanup(context, "refund")
         raise
 
 
@@ -1682,7 +1297,7 @@ def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_step
         program(context, effects, check)
         context.sleep("pause", 3600)
 
-    assert "'refund' was not run, because an earlier run got past" in last_error(finish(body))
+    assert "'refund' was not run, because an earlier run got past" in last_error(accept_changes(finish(body)))
     assert [effect for effect in effects if effect != "check!"] == ["ship"]
 
 
@@ -1694,12 +1309,12 @@ def test_a_deploy_may_remove_a_step_and_add_one_with_a_fallback_that_skips_nothi
             try:
                 effects.step(context, "sms", 1)
             except Declined:
-                effects.step(context, "mail")
+                effects.fallback(context, "mail")
         effects.step(context, "ship")
         context.sleep("pause", 3600)
-        refund_and_discard(lambda: effects.step(context, "bill", 1), lambda: effects.step(context, "refund"))
+        refund_and_discard(lambda: effects.step(context, "bill", 1), lambda: effects.fallback(context, "refund"))
 
-    finish(body)
+    accept_changes(finish(body))
     assert effects == ["removed", "ship", "sms!", "mail", "bill!", "refund"]
 
 
@@ -1719,54 +1334,37 @@ def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effect
             effects.do("lookup", ALWAYS)()
             context.receive("paid")
 
-        refund_and_discard(ship, lambda: effects.step(context, "refund"))
+        refund_and_discard(ship, lambda: effects.fallback(context, "refund"))
 
     send(result := enqueue(body), "paid", 1), work(), result.refresh()
     assert (result.state, effects) == ("DEAD", ["lookup!", "refund"])
 
 
-SHIP_OR_REFUND = """
-def body(context):
-    try:
-        effects.step(context, "ship", 1)
-    except Declined:
-        effects.step(context, "refund")
-        raise
-"""
-
-
-@pytest.mark.parametrize("now", [SHIP_OR_REFUND, "#\n" * 12 + SHIP_OR_REFUND, "#\n" + SHIP_OR_REFUND, "def (", None])
-def test_a_compensation_waits_even_if_the_file_has_changed_since_the_import(effects, tmp_path, now):
-    path, namespace = tmp_path / "tasks.py", {"effects": effects, "Declined": Declined}
-    exec(compile(SHIP_OR_REFUND, path, "exec"), namespace)
-    if now is not None:
-        path.write_text(now)
-    assert (finish(namespace["body"]).state, effects) == ("COMPLETED", ["ship!", "ship"])
-
-
 @pytest.mark.parametrize("ending", ["return", "Cancel", "Cancel in except"])
-def test_a_task_may_clean_up_when_a_replay_finds_that_its_row_is_gone(effects, ending):
+def test_a_replay_that_finds_its_row_gone_cleans_up_once_that_is_accepted(effects, ending):
     def body(context):
         if ending == "return":
             try:
                 Book.objects.get()
             except Book.DoesNotExist:
-                return effects.step(context, "release")
+                return effects.fallback(context, "release")
         elif ending == "Cancel in except":
             try:
                 Book.objects.get()
             except Book.DoesNotExist as error:
-                effects.step(context, "release")
+                effects.fallback(context, "release")
                 raise Cancel from error
         try:
             if not Book.objects.exists():
                 raise Cancel
             return context.sleep("pause", 3600)
         finally:
-            effects.step(context, "release")
+            effects.cleanup(context, "release")
 
     book, result = Book.objects.create(), enqueue(body)
-    work(), book.delete(), pass_deadlines(), work()
+    work(), book.delete(), pass_deadlines(), work(), result.refresh()
+    assert effects == []
+    accept_changes(result)
     assert (outcome(result), effects) == (None if ending == "return" else "CANCELED", ["release"])
 
 
@@ -1775,7 +1373,7 @@ def sets_a_flag(context, effects, look_up):
     try:
         look_up(ConnectionError)
     except ConnectionError:
-        effects.step(context, "wallet")
+        effects.fallback(context, "wallet")
         is_paid = True
     context.sleep("pause", 3600)
     if not is_paid:
@@ -1786,8 +1384,9 @@ def fails_in_the_handler(context, effects, look_up):
     try:
         look_up(KeyError)
     except KeyError:
-        effects.step(context, "wallet")
-        context.step("welcome", partial(divmod, 1, context.lease - 1))
+        with context.fallback():
+            effects.step(context, "wallet")
+            context.step("welcome", partial(divmod, 1, context.lease - 1))
     effects.step(context, "end")
 
 
@@ -1807,9 +1406,10 @@ def waits_in_its_handler(context):
     try:
         divmod(1, context.lease - 1)
     except ZeroDivisionError:
-        context.step("hold", bool)
-        context.sleep("pause", 3600)
-        context.step("release", bool)
+        with context.fallback():
+            context.step("hold", bool)
+            context.sleep("pause", 3600)
+            context.step("release", bool)
 
 
 @task(takes_context=True)
@@ -1817,74 +1417,32 @@ async def awaits_in_its_handler(context):
     try:
         divmod(1, context.lease - 1)
     except ZeroDivisionError:
-        await context.astep("hold", bool, atomic=True)
-        await context.asleep("pause", 3600)
-        await context.astep("release", bool, atomic=True)
+        with context.fallback():
+            await context.astep("hold", bool, atomic=True)
+            await context.asleep("pause", 3600)
+            await context.astep("release", bool, atomic=True)
 
 
 @pytest.mark.parametrize("function", [waits_in_its_handler, awaits_in_its_handler])
 def test_a_replay_that_returns_before_any_step_does_not_skip_the_rest_of_a_handler(function):
-    result = function.enqueue()
-    run_all(include_scheduled=True)
-    result.refresh()
+    result = resume(function.enqueue())
     assert result.state == "DEAD"
     assert "This run returns on another path" in result.errors[-1].traceback
 
 
-@pytest.mark.parametrize("failing", ["create 0", "create 1", "end", None])
-def test_a_replay_may_skip_a_handler_that_has_created_what_was_missing(effects, failing):
-    def do(name):
-        effects.append(f"{name}!" if name == failing and f"{name}!" not in effects else name)
-        return 1 / (effects[-1] == name)
-
-    def body(context):
-        for number in range(2):
-            try:
-                found = dict.fromkeys(effects, 1)[f"create {number}"]
-            except KeyError:
-                found = context.step(f"create {number}", partial(do, f"create {number}"))
-                context.step(f"welcome {number}", partial(do, f"welcome {number}"))
-        context.step("end", partial(do, "end"))
-        context.sleep("pause", 3600)
-        return bool(found)
-
-    assert finish(body).state == "COMPLETED"
-    assert [name for name in effects if "!" not in name] == ["create 0", "welcome 0", "create 1", "welcome 1", "end"]
-
-
-@pytest.mark.parametrize("fails", [False, True])
-def test_a_handler_that_only_creates_something_does_not_hinder_later_steps(effects, fails):
-    def create(context):
-        effects.append("create")
-        return 1 / (not fails)
-
-    def body(context):
-        made = {"id": None}
-        try:
-            effects.index("create")
-        except ValueError:
-            made["id"] = context.step("create", partial(create, context))
-            context.step("welcome", bool)
-            context.step("report" if fails else f"report {made['id']}", bool)
-        try:
-            int("x")
-        except ValueError:
-            effects.step(context, "fallback")
-        context.sleep("pause", 3600)
-
-    assert (finish(body).state, effects) == ("COMPLETED", ["create", "fallback"])
-
-
-def test_plain_code_may_catch_an_exception_that_a_step_then_prevents(effects):
+def test_a_replay_that_finds_the_row_which_its_fallback_has_created_is_dead(effects):
     def body(context):
         try:
             Book.objects.get()
         except Book.DoesNotExist:
-            context.step("create", lambda: Book.objects.create().pk)
+            with context.fallback():
+                context.step("create", lambda: Book.objects.create().pk)
         context.sleep("pause", 3600)
         effects.step(context, "read")
 
-    assert (finish(body, replay=True).state, effects) == ("COMPLETED", ["read"])
+    assert "retry the task from 'before create'" in last_error(result := finish(body))
+    revive(result, from_step="before create")
+    assert (resume(result).state, effects, Book.objects.count()) == ("COMPLETED", ["read"], 1)
 
 
 def test_an_exception_of_the_caller_of_run_all_is_not_the_tasks(effects):
@@ -1905,9 +1463,9 @@ def test_an_exception_of_the_caller_of_run_all_is_not_the_tasks(effects):
 def test_compensation_in_the_last_attempt_is_complete_and_final(effects, source, replay):
     def compensate(context):
         if context.is_last_attempt:
-            effects.step(context, "refund")
+            effects.cleanup(context, "refund")
         if context.is_last_attempt:
-            effects.step(context, "apologize")
+            effects.cleanup(context, "apologize")
 
     def body(context):
         effects.step(context, "charge")
@@ -1937,7 +1495,7 @@ def test_a_compensation_that_fails_is_retried(effects):
             effects.step(context, "ship", 3)
         except Declined:
             if context.is_last_attempt and context.attempt == 3:
-                effects.step(context, "refund", 2, ConnectionError)
+                effects.cleanup(context, "refund", 2, ConnectionError)
             raise
 
     assert finish(body).errors[-1].exception_class is Declined
@@ -1949,10 +1507,10 @@ def test_a_handler_whose_failure_is_stored_is_in_its_last_attempt(effects):
         try:
             effects.step(context, "ship", 1)
         except Declined:
-            if effects.step(context, "try a courier"):
+            if effects.fallback(context, "try a courier"):
                 return
             if context.is_last_attempt:
-                effects.step(context, "refund")
+                effects.fallback(context, "refund")
             raise
 
     assert (finish(body).state, effects) == ("DEAD", ["ship!", "try a courier", "refund"])
@@ -1966,7 +1524,7 @@ def test_a_fallback_can_wait_for_the_last_attempt(effects, replay):
         except Declined:
             if not context.is_last_attempt:
                 raise
-            effects.step(context, "wallet")
+            effects.fallback(context, "wallet")
         effects.step(context, "ship", 2)
 
     assert finish(body, replay=replay).state == "COMPLETED"

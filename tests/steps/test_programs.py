@@ -76,7 +76,7 @@ def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_ma
 
 
 @pytest.mark.parametrize("replay", [False, True])
-def test_a_cleanup_may_begin_with_the_cleanup_for_another_exception(dhara_manual, new_defaults, replay):
+def test_a_cleanup_may_begin_with_the_cleanup_for_another_exception(dhara_manual, replay):
     run_and_verify(322, dhara_manual, replay=replay, form="declared")
 
 

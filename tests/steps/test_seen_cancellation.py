@@ -25,7 +25,7 @@ def imports(context, method, atomic):
 
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("method", ["step", "each"])
-def test_the_step_runs_again_when_its_task_is_revived(db, new_defaults, method, atomic):
+def test_the_step_runs_again_when_its_task_is_revived(db, method, atomic):
     Note.objects.create()
     result = imports.enqueue(method, atomic)
     assert (run_all()[0].state, revive(result), run_all()[0].state) == ("CANCELED", True, "COMPLETED")
@@ -45,7 +45,7 @@ async def exports(context):
     return await context.astep("export", work)
 
 
-def test_a_step_that_catches_its_cancellation_is_not_stored(db, new_defaults):
+def test_a_step_that_catches_its_cancellation_is_not_stored(db):
     result = exports.enqueue()
     assert (run_all()[0].state, revive(result), run_all()[0].return_value) == ("CANCELED", True, "whole")
 
@@ -60,7 +60,7 @@ def catches(context):
 
 @pytest.mark.thorough
 @pytest.mark.usefixtures("crew")
-def test_an_atomic_task_that_catches_its_cancellation_in_a_child_rolls_back(request, new_defaults):
+def test_an_atomic_task_that_catches_its_cancellation_in_a_child_rolls_back(request):
     request.getfixturevalue("crew").start("--processes", "1")
     result = catches.enqueue()
     until(lambda: result.refresh() or result.progress)

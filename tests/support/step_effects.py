@@ -24,6 +24,14 @@ class Effects(list):
     def step(self, context, name, *arguments):
         return context.step(name, self.do(name, *arguments))
 
+    def cleanup(self, context, name, *arguments):
+        with context.cleanup():
+            return self.step(context, name, *arguments)
+
+    def fallback(self, context, name, *arguments):
+        with context.fallback():
+            return self.step(context, name, *arguments)
+
 
 def last_error(result):
     assert result.state == "DEAD"

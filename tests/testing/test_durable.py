@@ -283,7 +283,7 @@ def test_a_replayed_wait_times_out_under_a_frozen_clock(backend):
     endless = bind(lambda context: context.receive("never"))
     with time_machine.travel(datetime(2030, 1, 1, tzinfo=UTC), tick=False):
         result = start(lambda context: context.run("slow", endless, timeout=DAY))
-        run_all(at=DAY, replay=True, max_runs=5)
+        run_all(at=DAY, replay=True, max_runs=5, raise_errors=False)
     assert steps_of(result) == {"slow": WaitTimeout}
 
 
@@ -323,13 +323,13 @@ def test_a_call_can_fail_or_time_out(backend):
             context.run("slow", endless, timeout=HOUR)
 
     result = start(body)
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (state(result), steps_of(result)) == ("COMPLETED", {"fails": TaskFailed, "slow": WaitTimeout})
 
 
 def test_a_task_cannot_call_a_task_that_waits_for_it(backend):
     result = start(lambda context: context.run("loop", double.using(after=context.task_result).bind(1)))
-    run_all()
+    run_all(raise_errors=False)
     assert (state(result), enqueued(double)) == ("DEAD", [])
     assert "neither could ever end" in result.errors[-1].traceback
 
@@ -338,7 +338,7 @@ def test_a_task_cannot_call_a_task_that_waits_for_it(backend):
 def test_a_task_cannot_call_its_own_subtask(backend):
     call = double.using(idempotency_key="same").bind(1)
     result = start(lambda context: (context.add(call), context.run("again", call)))
-    run_all()
+    run_all(raise_errors=False)
     assert state(result) == "DEAD"
     assert "already a subtask" in result.errors[-1].traceback
 
@@ -397,7 +397,7 @@ def test_a_failed_query_does_not_undo_earlier_steps(backend, db):
         connection.cursor().execute("SELECT 1 / 0")
 
     result = start(body)
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (state(result), book.call_count, notes()) == ("DEAD", 1, ["booked"])
 
 
@@ -407,7 +407,7 @@ def test_an_atomic_step_that_hides_a_failed_query_is_not_stored(backend, db):
             Note.objects.create(text="x" * 201)
 
     result = start(lambda context: context.step("book", book, atomic=True))
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (state(result), steps_of(result)) == ("DEAD", {})
 
 
@@ -416,7 +416,7 @@ def test_only_the_functions_own_transactions_forbid_steps(backend, db):
     with transaction.atomic():
         fine = start(lambda context: context.step("one", lambda: 1, atomic=True))
         wrong = start(transaction.atomic(lambda context: context.step("one", lambda: 1)))
-        run_all()
+        run_all(raise_errors=False)
     assert (state(fine), state(wrong)) == ("COMPLETED", "DEAD")
 
 
@@ -452,7 +452,7 @@ def test_a_replay_exposes_an_effect_outside_a_step(backend):
 def test_a_replay_exposes_names_that_change(backend):
     start(lambda context: context.step(f"charge-{uuid4()}", int))
     with pytest.raises(RuntimeError, match="names of its steps change"):
-        run_all(replay=True, max_runs=5)
+        run_all(replay=True, max_runs=5, raise_errors=False)
 
 
 @not_inline
@@ -581,7 +581,7 @@ exec(examples("topics/steps.md", "Steps and waits")[0])  # this defines `fulfill
 
 
 @not_inline
-def test_the_examples_of_the_manual_run(backend, db, new_defaults, monkeypatch):
+def test_the_examples_of_the_manual_run(backend, db, monkeypatch):
     monkeypatch.setattr(Note, "total", 5, raising=False)
     for example in examples("topics/testing.md", "Durable tasks") + examples("reference/testing.md", "Durable tasks"):
         exec(example, {**globals(), "order": Note.objects.create()})
@@ -597,7 +597,7 @@ for heading in ("When a step fails", "Sleep"):  # these define `pay`, `deliver` 
 
 
 @not_inline
-def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, new_defaults, monkeypatch):
+def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, monkeypatch):
     services = Mock()
     services.bank.charge.side_effect = [Declined, "ch_1"]
     services.wallet.charge.return_value = services.bank.refund.return_value = services.send_tips.return_value = None

@@ -70,7 +70,7 @@ def only(*names):
 def test_the_when_option_selects_which_upstream_outcomes_release_a_task(first, expected, words):
     members = enqueue_many([first, echo.bind()])
     waiters = [echo.using(after=members, when=when).enqueue() for when in ("succeeded", "dead", "ended")]
-    run_all()
+    run_all(raise_errors=False)
     assert states(*waiters) == expected.split()
     assert (waiters[0].waits_for(), waiters[1].reason) == (words, None if words else NOT_NEEDED)
 
@@ -88,7 +88,7 @@ def test_results_become_arguments():
     summed = total.enqueue(enqueue_many(map(echo.bind, range(12))))
     last, alert = echo.enqueue({"sum": summed}), report.using(when="dead").enqueue(step.enqueue("dies"))
     assert_enqueued(echo, {"sum": summed}, times=1)
-    run_all()
+    run_all(raise_errors=False)
     assert last.wait() == {"sum": 66}
     assert async_to_sync(alert.await_result)() == ["DEAD", ["django_dhara.errors.Discard"]]
 
@@ -118,7 +118,7 @@ def test_chains_batches_and_parts_are_enqueued_whole_or_not_at_all():
     with pytest.raises(TaskResultDoesNotExist, match="Cannot wait for task"):
         batch([step.bind("b")], then=echo.using(after=uuid4()).bind())
     wait_for_itself.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     [left] = enqueued()
     assert "wait for each other" in left.errors[0].traceback
     assert not RAN

@@ -264,7 +264,7 @@ def test_an_event_that_one_subscriber_refuses_reaches_none(mode):
 
 def test_a_task_triggered_by_another_task_gets_its_result(mode):
     dead, paid = charge.enqueue(-1), charge.enqueue(7)
-    run_all()
+    run_all(raise_errors=False)
     [told], [thanked] = assert_enqueued(tell_support), assert_enqueued(thank)
     assert told.return_value == [[-1], "DEAD", "builtins.ValueError"]
     assert thanked.return_value == 7
@@ -285,7 +285,7 @@ class TestInATestCase(TestCase):
         fire(report)
         publish("paid", order_id=7)
         charge.enqueue(-1)
-        states = {result.task.name: str(result.state) for result in run_all()}
+        states = {result.task.name: str(result.state) for result in run_all(raise_errors=False)}
         expected = dict.fromkeys(("report", "ship", "book", "tell_support"), "COMPLETED")
         self.assertEqual(states, {**expected, "charge": "DEAD"})
         self.assertEqual(Row.objects.count(), 5)

@@ -78,7 +78,7 @@ def run(backend, function, *args):
     """Enqueue a task and run it once. `InlineBackend` needs no call for that."""
     result = function.enqueue(*args)
     if backend != "Inline":
-        run_one()
+        run_one(raise_errors=False)
     result.refresh()
     return result
 
@@ -135,7 +135,7 @@ def test_a_task_that_is_always_interrupted_dies(backend, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"MAX_INTERRUPTED": 2}}}
     SCRIPT["body"] = lambda context: simulate_shutdown(interrupt=True)
     run(backend, scripted)
-    assert ending_of(backend, run_one()) == ("DEAD", 0, 2, ["TaskInterrupted"])
+    assert ending_of(backend, run_one(raise_errors=False)) == ("DEAD", 0, 2, ["TaskInterrupted"])
 
 
 def test_a_cancel_outlasts_the_rollback_of_an_atomic_task_and_reaches_its_dependents(backend):

@@ -11,7 +11,7 @@ from django_dhara.models import Task
 from django_dhara.testing import arun_all, assert_enqueued, assert_not_enqueued, run_all, run_one, simulate_cancel
 from tests.support.durable_runs import enqueue, fail
 
-pytestmark = pytest.mark.usefixtures("db", "new_defaults")
+pytestmark = pytest.mark.usefixtures("db")
 
 
 @task(takes_context=True, backoff=60, aliases=["tests.former.flaky"])

@@ -292,7 +292,7 @@ def test_what_a_task_enqueues_runs_too(db):
 @pytest.mark.quick
 def test_a_task_that_becomes_ready_again_has_one_result(db):
     fail.enqueue()
-    [result] = run_all(include_scheduled=True)
+    [result] = run_all(include_scheduled=True, raise_errors=False)
     assert (result.state, result.attempts, len(result.errors)) == (State.DEAD, 3, 3)
     assert notes() == ["before"] * 3
 
@@ -339,7 +339,7 @@ def test_no_thread_and_no_connection_is_opened(db, monkeypatch):
     monkeypatch.setattr(threading.Thread, "start", None)
     write.enqueue("a")
     fail.enqueue()
-    assert len(run_all()) == 2
+    assert len(run_all(raise_errors=False)) == 2
 
 
 @pytest.mark.quick
@@ -390,7 +390,7 @@ def test_a_task_can_cancel_itself(db):
 def test_an_unknown_function_waits_for_a_worker_that_has_it(db, caplog):
     row = a_task(function="shop.tasks.gone")
     write.enqueue("a")
-    results = run_all(include_scheduled=True)
+    results = run_all(include_scheduled=True, raise_errors=False)
     assert {result.status for result in results} == {TaskResultStatus.READY, TaskResultStatus.SUCCESSFUL}
     row.refresh_from_db()
     assert (row.state, row.failures) == (State.PENDING, 0)
@@ -433,7 +433,7 @@ def test_run_all_raises_if_a_task_snoozes_forever(db):
 def test_a_failing_query_breaks_neither_the_test_nor_the_next_task(db):
     Note.objects.create(text="mine")
     broken, after = break_transaction.enqueue(), write.enqueue("after")
-    run_all()
+    run_all(raise_errors=False)
     broken.refresh()
     after.refresh()
     assert (broken.state, after.state) == (State.DEAD, State.COMPLETED)
@@ -450,14 +450,14 @@ def test_a_caught_query_error_does_not_break_the_test_transaction(db):
 @pytest.mark.oldest
 def test_writes_of_a_failing_task_are_kept_as_in_a_worker(db):
     fail.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert notes() == ["before"]
 
 
 def test_a_block_that_was_left_open_is_rolled_back(db, caplog):
     Note.objects.create(text="mine")
     leave_block.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     assert notes() == ["mine"]
     assert "left an atomic block open" in caplog.text
     with transaction.atomic():
@@ -501,7 +501,7 @@ def test_an_atomic_task_commits_all_of_its_writes_or_none(request, where, how, s
     if where == "memory":
         request.getfixturevalue("dhara_manual")
     all_or_nothing.enqueue(how)
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     assert (result.state, notes()) == (state, written)
 
 
@@ -518,14 +518,14 @@ def test_an_atomic_task_commits_all_of_its_writes_or_none(request, where, how, s
 @pytest.mark.parametrize("where", WHERE)
 def test_on_commit_callbacks_are_called_when_a_worker_calls_them(where, how, state, seen):
     hook.enqueue(how)
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     assert (result.state, SEEN) == (state, seen)
 
 
 def test_the_callbacks_of_a_block_without_savepoint_are_called_at_the_end(db):
     hook.enqueue("without savepoint")
     hook.enqueue("raise without savepoint")
-    [first, second] = run_all()
+    [first, second] = run_all(raise_errors=False)
     assert (first.state, second.state) == (State.COMPLETED, State.DEAD)
     assert SEEN == ["not yet", "after", "without savepoint", "not yet", "after", "raise without savepoint"]
 
@@ -557,7 +557,7 @@ def test_a_receiver_that_breaks_the_transaction_breaks_nothing_else(db):
 def test_an_overdue_function_is_recorded_as_timed_out(db):
     overrun.enqueue("late")
     aoverrun.enqueue()
-    results = run_all()
+    results = run_all(raise_errors=False)
     assert [result.state for result in results] == [State.DEAD] * 2
     assert {error.exception_class_path for result in results for error in result.errors} == {
         "django_dhara.errors.TaskTimeout"
@@ -577,7 +577,7 @@ def test_ctrl_c_and_pytest_exceptions_are_recorded_and_then_reraised(db):
         assert result.state == State.DEAD
     end_by.enqueue("exit")
     end_by.enqueue("discard")
-    assert [result.state for result in run_all()] == [State.DEAD] * 2
+    assert [result.state for result in run_all(raise_errors=False)] == [State.DEAD] * 2
 
 
 def run_test_case(test, base=TestCase):
@@ -619,7 +619,7 @@ def test_a_test_case_leaves_no_rows_behind(transactional_db):
         all_or_nothing.enqueue("return")
         leave_block.enqueue()
         close_everything.enqueue()
-        case.assertEqual(len(run_all(include_scheduled=True)), 8)
+        case.assertEqual(len(run_all(include_scheduled=True, raise_errors=False)), 8)
 
     run_test_case(test)
     run_test_case(lambda case: case.assertEqual((Note.objects.count(), Row.objects.count()), (0, 0)))
@@ -628,7 +628,7 @@ def test_a_test_case_leaves_no_rows_behind(transactional_db):
 def test_in_a_transaction_test_case_everything_is_committed(transactional_db, other_session):
     write.enqueue("a")
     leave_block.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     with other_session.cursor() as cursor:
         cursor.execute("SELECT text FROM app_note")
         assert cursor.fetchall() == [("a",)]
@@ -695,7 +695,7 @@ def test_run_all_sends_the_same_signals_as_a_worker(transactional_db, announced)
     assert burst() == 0
     from_worker, announced[:] = sorted(announced), []
     by_us = enqueue_many(calls)
-    run_all()
+    run_all(raise_errors=False)
     assert sorted(announced) == from_worker
     for theirs, ours in zip(by_worker, by_us, strict=True):
         theirs.refresh()
@@ -880,13 +880,13 @@ def test_manual_keeps_tasks_until_the_test_runs_them(dhara_manual):
 
 def test_manual_retries_when_time_passes(db, dhara_manual):
     result = fail.enqueue()
-    run_all()
+    run_all(raise_errors=False)
     result.refresh()
     assert (result.state, result.attempts, len(result.errors)) == (State.PENDING, 1, 1)
-    run_all(at=timedelta(seconds=90))
+    run_all(at=timedelta(seconds=90), raise_errors=False)
     result.refresh()
     assert result.attempts == 2
-    assert len(dhara_manual.run_all(include_scheduled=True)) == 1
+    assert len(dhara_manual.run_all(include_scheduled=True, raise_errors=False)) == 1
     result.refresh()
     assert result.state == State.DEAD
 
@@ -1050,7 +1050,7 @@ def report_of(test):
 
 def runs_a_failing_task(case):
     fail.enqueue()
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     case.assertEqual(result.state, State.PENDING)
 
 
