@@ -12,6 +12,6 @@ still open, and snoozes again.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
 - `repair.py` forgets a stored failure, for an operator's retry, and `path.py` lists the steps before a correction.
 - `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
-- `running/` implements the methods of the context. `inference/` serves tasks that do not declare their cleanup.
+- `running/` implements the methods of the context.
 - `flows/waits.py` wakes tasks, and `pruning/cleanup.py` deletes the steps of deleted tasks.
 """

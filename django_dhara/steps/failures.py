@@ -1,8 +1,7 @@
 """The row in which the failure of a step is stored.
 
 The row of a failure has the kind STEP and the state FAILED. Its value is the text that the admin shows, and its type
-note is `["failure", details]`. A worker of the previous release does not know that note, so it stops the task instead
-of running the step again.
+note is `["failure", details]`.
 
 `encoding/exceptions.py` converts the exception itself.
 """
@@ -51,5 +50,5 @@ def to_note(details: dict[str, Any]) -> str:
 
 
 def details_of(record: Record) -> dict[str, Any]:
-    """Return the details of a failed step or call. They are empty if an earlier release has stored it."""
+    """Return the details of a failed step or call. Table format 3 has failed calls without any."""
     return dict(json.loads(record.types)[1]) if record.types else {}

@@ -19,6 +19,6 @@ class Plan(NamedTuple):
     leave_waiting: bool = False
     messages: Mapping[str, Any] | None = None
     skip_sleeps: bool = False
-    #: For these two, None means the backend's option `STRICT_TESTS`.
+    #: None means that a task with many steps is not replayed after each; see `ALWAYS_REPLAYED`.
     replay: bool | None = False
-    raise_errors: bool | None = False
+    raise_errors: bool = False

@@ -1476,7 +1476,7 @@ def test_a_traceback_shows_whether_it_began_at_a_raise_statement():
     assert dis.opname[caught.tb.tb_frame.f_code.co_code[caught.tb.tb_lasti]] == "RAISE_VARARGS"
 
 
-@relies_on("Python", "dis.get_instructions", "steps/inference/unwinding.py steps/running/handling.py")
+@relies_on("Python", "dis.get_instructions", "steps/running/handling.py")
 def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
     """They show whether an exception skips a step that is already stored."""
     instructions = dis.get_instructions(compile("step(1)\nstep('ship')", "<task>", "exec"))

@@ -104,7 +104,8 @@ def test_a_failure_that_the_function_has_acted_on_is_final():
         try:
             return context.run("ship", call)
         except TaskFailed:
-            context.step("refund", note("refunded"))
+            with context.fallback():
+                context.step("refund", note("refunded"))
         return context.sleep("pause", 3600)
 
     call = bind(dies_once)
@@ -238,11 +239,11 @@ def adds_to(context, number):
     return context.run("add", add.bind(number))
 
 
-def test_cancel_reaches_only_the_caller_and_the_flow_reaches_all():
+def test_cancel_reaches_the_called_tasks_and_so_does_the_flow():
     result = enqueue(lambda context: context.run("add", [LATER.bind(1), LATER.bind(2)]))
     work()
-    assert (cancel(result), result.flow.counts()["PENDING"]) == ("canceled", 2)
-    assert (revive(result), result.flow.cancel(), result.flow.revive()) == (True, 3, 3)
+    assert (cancel(result), result.flow.counts()["CANCELED"]) == ("canceled", 3)
+    assert (result.flow.revive(), result.flow.cancel(), result.flow.revive()) == (3, 3, 3)
     work()
     assert outcome(result) == [3, 4]
     assert result.flow.delete() == 3
@@ -360,7 +361,7 @@ def test_hooks_and_signals_see_each_run(settings):
     with translation.override("de"):
         result = enqueue(body)
     signals.attempt_failed.connect(on_failure)
-    run_all(include_scheduled=False), pass_deadlines(), run_all()
+    run_all(replay=False), pass_deadlines(), run_all(replay=False)
     signals.attempt_failed.disconnect(on_failure)
     assert (outcome(result), seen) == (None, ["de", "de"])
 

@@ -97,7 +97,8 @@ def test_cleanup_runs_at_once_if_a_row_that_has_left_the_query_fails():
         try:
             marks_first({Book.objects.get().pk: [ValueError()]})(context)
         except ValueError:
-            context.step("undo", note("undo"))
+            with context.cleanup():
+                context.step("undo", note("undo"))
             raise
 
     books(1)

@@ -736,17 +736,6 @@ def in_finally(work, release):
         release()
 
 
-def in_guarded_finally(work, release):
-    try:
-        work()
-    finally:
-        with suppress(Exception):
-            try:
-                raise KeyError
-            except KeyError:
-                release()
-
-
 def in_generator(work, release):
     @contextmanager
     def rented():
@@ -807,7 +796,6 @@ CLEANUPS = pytest.mark.parametrize(
     "cleanup",
     [
         in_finally,
-        in_guarded_finally,
         in_except_star,
         in_generator,
         in_exit,
@@ -835,6 +823,23 @@ def test_cleanup_waits_for_the_last_attempt(effects, cleanup, source, fails):
     assert effects == ["rent", "use!", "use!", "use" if fails == 2 else "use!", "release"]
     assert result.state == ("COMPLETED" if fails == 2 else "DEAD")
     assert "declined with 51" in result.errors[0].traceback
+
+
+@pytest.mark.parametrize("source", ["step", "plain code"])
+@pytest.mark.parametrize("fails", [2, ALWAYS])
+def test_cleanup_waits_although_it_handles_and_suppresses_other_exceptions(effects, source, fails):
+    def body(context):
+        try:
+            effects.step(context, "use", fails) if source == "step" else effects.do("use", fails)()
+        finally:
+            with suppress(Exception), context.cleanup():
+                try:
+                    raise KeyError
+                except KeyError:
+                    effects.fallback(context, "release")
+
+    assert finish(body).state == ("COMPLETED" if fails == 2 else "DEAD")
+    assert effects == ["use!", "use!", "use" if fails == 2 else "use!", "release"]
 
 
 @pytest.mark.parametrize("form", ["astep", "sync_to_async", "shield"])
@@ -1301,7 +1306,7 @@ def test_the_failure_of_a_step_that_a_deploy_has_added_does_not_undo_stored_step
     assert [effect for effect in effects if effect != "check!"] == ["ship"]
 
 
-def test_a_deploy_may_remove_a_step_and_add_one_with_a_fallback_that_skips_nothing(effects):
+def test_an_added_step_is_retried_and_a_removed_one_hinders_no_later_fallback(effects):
     def body(context):
         if context.lease == 1:
             effects.step(context, "removed")
@@ -1315,7 +1320,7 @@ def test_a_deploy_may_remove_a_step_and_add_one_with_a_fallback_that_skips_nothi
         refund_and_discard(lambda: effects.step(context, "bill", 1), lambda: effects.fallback(context, "refund"))
 
     accept_changes(finish(body))
-    assert effects == ["removed", "ship", "sms!", "mail", "bill!", "refund"]
+    assert effects == ["removed", "ship", "sms!", "sms", "bill!", "refund"]
 
 
 def test_a_task_does_not_complete_with_a_step_that_it_has_not_awaited():
@@ -1341,7 +1346,7 @@ def test_a_message_that_has_arrived_early_does_not_prevent_a_compensation(effect
 
 
 @pytest.mark.parametrize("ending", ["return", "Cancel", "Cancel in except"])
-def test_a_replay_that_finds_its_row_gone_cleans_up_once_that_is_accepted(effects, ending):
+def test_a_replay_that_finds_its_row_gone_does_not_clean_up_in_front_of_its_stored_steps(effects, ending):
     def body(context):
         if ending == "return":
             try:
@@ -1363,9 +1368,11 @@ def test_a_replay_that_finds_its_row_gone_cleans_up_once_that_is_accepted(effect
 
     book, result = Book.objects.create(), enqueue(body)
     work(), book.delete(), pass_deadlines(), work(), result.refresh()
-    assert effects == []
-    accept_changes(result)
-    assert (outcome(result), effects) == (None if ending == "return" else "CANCELED", ["release"])
+    assert (result.state, effects) == ("DEAD", [])
+    if ending == "Cancel":
+        assert (accept_changes(result).state, effects) == ("CANCELED", ["release"])
+    else:
+        assert "'release' was not run, because an earlier run got past" in last_error(result)
 
 
 def sets_a_flag(context, effects, look_up):
@@ -1440,7 +1447,8 @@ def test_a_replay_that_finds_the_row_which_its_fallback_has_created_is_dead(effe
         context.sleep("pause", 3600)
         effects.step(context, "read")
 
-    assert "retry the task from 'before create'" in last_error(result := finish(body))
+    result = finish(body)
+    assert "retry the task from 'before create'" in last_error(result)
     revive(result, from_step="before create")
     assert (resume(result).state, effects, Book.objects.count()) == ("COMPLETED", ["read"], 1)
 

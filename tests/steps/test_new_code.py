@@ -53,7 +53,7 @@ def test_only_the_new_steps_run(way):
     assert (outcome(result), notes()) == ("yes", ["charge", "audit"])
 
 
-def test_an_error_of_the_previous_release_can_be_accepted():
+def test_an_error_of_table_format_5_can_be_accepted():
     result = stopped()
     Attempt.objects.update(
         message="This replay starts 'audit' on another path. It has not reached these steps of earlier runs, and "

@@ -1,6 +1,6 @@
 """Under any failures, crashes, cancels and replays, a task has the effects of one plain execution of its function.
 
-The programs are generated from consecutive seeds. This runs up to 20,000 of each form, and prints how they have ended:
+The programs are generated from consecutive seeds. This runs 30,000 of them, and prints how they have ended:
 
     EFFORT=200 .venv/bin/pytest tests/steps/test_programs.py -s
 """
@@ -8,12 +8,10 @@ The programs are generated from consecutive seeds. This runs up to 20,000 of eac
 import logging
 from collections import Counter
 from traceback import StackSummary
-from types import SimpleNamespace
 
 import pytest
 
 from django_dhara.states import State
-from django_dhara.telemetry import log_lines
 from django_dhara.testing import causes
 from tests.support.effort import times
 from tests.support.program_reference import verify
@@ -22,8 +20,7 @@ from tests.support.programs import generate
 
 pytestmark = pytest.mark.thorough
 
-#: The number of programs of each form. In the last one, a deploy adds the declarations while the task is under way.
-PROGRAMS = {"inferred": 100, "declared": 60, "declared later": 30}
+PROGRAMS = 150
 
 
 @pytest.fixture(autouse=True)
@@ -48,11 +45,11 @@ def _each_frame_is_formatted_once(monkeypatch):
     monkeypatch.setattr(StackSummary, "format_frame_summary", format_frame)
 
 
-def run_and_verify(seed, backend, *, replay, form="inferred"):
+def run_and_verify(seed, backend, *, replay):
     """Return how the program of this seed ends. If it dies, an operator retries it, which must be safe too."""
-    source = generate(seed, declares=form != "inferred")
-    with compiled(source, seed) as program, compiled(generate(seed), f"{seed}-old") as old:
-        world = World(old, seed, backend, replay, {2 + seed % 7 if form == "declared later" else 1: program})
+    source = generate(seed)
+    with compiled(source, seed) as program:
+        world = World(program, seed, backend, replay)
         try:
             ending = verify(world, world.finish())
             if world.result.state == State.DEAD:
@@ -77,24 +74,16 @@ def test_a_handler_that_goes_on_differently_names_the_earlier_exception(dhara_ma
 
 @pytest.mark.parametrize("replay", [False, True])
 def test_a_cleanup_may_begin_with_the_cleanup_for_another_exception(dhara_manual, replay):
-    run_and_verify(322, dhara_manual, replay=replay, form="declared")
+    run_and_verify(322, dhara_manual, replay=replay)
 
 
 @pytest.mark.timeout(120 + times(10))
 @pytest.mark.parametrize("replay", [False, True])
-@pytest.mark.parametrize("form", PROGRAMS)
-def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay, form, monkeypatch, request):
-    """No replay may warn of another path either, so these programs do the same with STRICT_REPLAYS."""
-    if form == "declared":
-        monkeypatch.setenv("DHARA_START_ONCE", "false")  # the model expects a task to go on after each interruption
-        request.getfixturevalue("new_defaults")
-        monkeypatch.delattr("django_dhara.steps.inference.unwinding.find_handling")
+def test_a_task_has_the_effects_of_one_plain_execution(dhara_manual, replay):
     endings, problems = Counter(), []
-    event = SimpleNamespace(log_throttled=lambda _, **fields: problems.append(f"Seed {seed} has warned: {fields}"))
-    monkeypatch.setattr(log_lines, "PATH_CHANGED", event)
-    for seed in range(times(PROGRAMS[form])):
+    for seed in range(times(PROGRAMS)):
         try:
-            endings[run_and_verify(seed, dhara_manual, replay=replay, form=form)] += 1
+            endings[run_and_verify(seed, dhara_manual, replay=replay)] += 1
         except AssertionError as problem:
             problems.append(str(problem))
     print(dict(endings.most_common()))

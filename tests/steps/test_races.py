@@ -139,7 +139,8 @@ def test_a_run_that_has_lost_its_task_does_not_compensate(guard, other, monkeypa
         try:
             context.step("ship", lambda: len(runs.rescue(other.execute, run)))
         except Exception:
-            context.step("refund", note("refunded"))
+            with context.fallback():
+                context.step("refund", note("refunded"))
 
     enqueue(body)
     run = claim()

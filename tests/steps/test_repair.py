@@ -56,7 +56,8 @@ def refunding(attempt):
         try:
             return attempt(context)
         except (Discard, TaskFailed, WaitTimeout):
-            context.step("refund", note("refund"))
+            with context.fallback():
+                context.step("refund", note("refund"))
             raise
 
     return body
@@ -133,7 +134,8 @@ def test_a_failure_can_be_forgotten_if_a_cancellation_has_prevented_its_cleanup(
         try:
             context.step("use", use)
         finally:
-            context.step("release", note("release"))
+            with context.cleanup():
+                context.step("release", note("release"))
 
     result = enqueue(body)
     run = claim()

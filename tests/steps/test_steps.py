@@ -197,7 +197,7 @@ def test_a_canceled_task_starts_no_new_step_and_continues_when_it_is_revived():
     assert outcome(result) == [None, "second"]
 
 
-def test_a_deploy_may_add_remove_reorder_and_rename_steps():
+def test_an_operator_may_accept_added_removed_reordered_and_renamed_steps():
     def old(context):
         for name in ("a", "b", "removed", "old name"):
             context.step(name, note(name))
@@ -211,6 +211,9 @@ def test_a_deploy_may_add_remove_reorder_and_rename_steps():
     result = enqueue(old)
     work(), runs.deploy(result, new)
     Task.objects.update(run_at=timezone.now())
+    work()
+    assert "This replay starts 'added' on another path" in outcome(result)
+    revive(result, accept_changes=True)
     assert (len(work()), outcome(result)) == (1, "PENDING")  # the sleep keeps its deadline
     resume()
     assert outcome(result) == ["new added", "b", "a", "new new name"]
@@ -545,6 +548,8 @@ def test_a_mistake_makes_the_task_dead_at_once_and_keeps_its_steps(message):
     assert message in outcome(result)
     runs.deploy(result, lambda context: context.step("kept", note("again")))
     revive(result), work()
+    if len(steps(result)) > 1:  # the new code lacks a step that was stored before the mistake
+        revive(result, accept_changes=True), work()
     assert (outcome(result), notes()) == ("kept", ["kept"])
 
 
@@ -560,7 +565,12 @@ def test_an_atomic_task_cannot_have_steps():
 
 
 def test_a_task_has_a_maximum_number_of_steps_and_messages():
-    result = enqueue(lambda context: [context.step("1", fail), context.step("last", int), context.step("more", fail)])
+    def body(context):
+        for number in range(1, MAX_STEPS):
+            context.step(str(number), fail)
+        context.step("last", int), context.step("more", fail)
+
+    result = enqueue(body)
     fill = """INSERT INTO dhara_step (task_id, kind, name, state, started_at)
               SELECT %(id)s, 'STEP', generate_series(2, %(count)s) - 1, 'DONE', now()"""
     here(fill, {"id": runs.id_of(result), "count": MAX_STEPS})

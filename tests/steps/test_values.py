@@ -47,7 +47,6 @@ def changes(caplog, function):
         (lambda: (1, deque([1])), "deque to list"),
         (lambda: State.DEAD, "State to str"),
         (lambda: [{"left": 100}] * 2, "separate objects"),
-        (lambda: {1: "a"}, "keys of a dictionary"),
         (lambda: Shelf.objects.annotate(total=Value(1)).get(), "'total'"),
         (lambda: [Shelf.objects.prefetch_related(BOOKS).get()], "Shelf has lost"),
     ],

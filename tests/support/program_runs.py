@@ -14,7 +14,7 @@ from django.db.models.lookups import GreaterThan
 from django.utils import timezone
 
 from django_dhara import send, task
-from django_dhara.errors import Discard, TaskFailed, WaitTimeout
+from django_dhara.errors import Discard, TaskFailed, TaskInterrupted, WaitTimeout
 from django_dhara.states import FINAL, State, StepKind
 from django_dhara.testing import run_one, simulate_cancel, simulate_shutdown
 from tests.app.models import Book
@@ -140,7 +140,7 @@ GLOBALS |= {"clean_up": clean_up, "aclean_up": aclean_up}
 
 @contextmanager
 def compiled(source, seed):
-    """Yield the function of a program. Dhara and tracebacks can read its source."""
+    """Yield the function of a program. Tracebacks can read its source."""
     filename, namespace = f"/programs/{seed}.py", dict(GLOBALS)
     linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
     exec(compile(source, filename, "exec"), namespace)
@@ -182,8 +182,6 @@ class World:
     seed: int
     backend: object
     replay: bool
-    #: The programs that deploys bring, by the number of the first run that has them.
-    deploys: dict = field(default_factory=dict)
     effects: list = field(default_factory=list)
     #: The story for people to read, and the effects that began in a run after it had been stopped.
     log: list = field(default_factory=list)
@@ -253,7 +251,8 @@ class World:
 
     def disturb(self, incident, key):
         self.log.append(f"  {incident} {key}")
-        self.is_stopped, is_crash = True, incident.startswith("crash")
+        self.is_stopped = incident != "shutdown" or self.max_attempts > 1  # a single attempt stays in its run
+        is_crash = incident.startswith("crash")
         if is_crash or (incident == "cancel" and self.is_async):
             for effect in self.effects:
                 effect.is_lost |= effect.run == self.runs and effect.key.partition("/")[0] == key
@@ -268,11 +267,12 @@ class World:
         """Run the task until it is COMPLETED or DEAD, and return its result."""
         while self.entry.state not in FINAL:
             self.runs, self.is_stopped = self.runs + 1, False
-            self.program = self.deploys.get(self.runs, self.program)
             assert self.runs < MAX_RUNS, "the task never ends"
             self.log.append(f"run {self.runs}, attempt {self.entry.claim.failures + 1} of {self.max_attempts}")
             assert run_one(include_scheduled=True, replay=self.replay, raise_errors=False), "the task waits forever"
-            if self.entry.state is State.CANCELED:
+            self.result.refresh()
+            is_cut_off = self.result.state == State.DEAD and self.result.errors[-1].exception_class is TaskInterrupted
+            if self.entry.state is State.CANCELED or (is_cut_off and self.max_attempts == 1):
                 self.revive(self.entry)
             self.answer_waits()
         self.result.refresh()

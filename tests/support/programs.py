@@ -46,9 +46,8 @@ class Place(NamedTuple):
         return self._replace(suffix=self.suffix + "?", is_guarded=self.is_guarded or is_guarded)
 
 
-def generate(seed, *, declares=False):
-    """With `declares`, the same program has `context.cleanup()` or `context.fallback()` in each handler."""
-    return Generator(Random(seed), declares).program()
+def generate(seed):
+    return Generator(Random(seed)).program()
 
 
 def indented(lines, level=0):
@@ -60,8 +59,8 @@ def indented(lines, level=0):
 class Generator:
     """Each method that takes a `Place` returns the lines of a statement, with a nested list for each block."""
 
-    def __init__(self, random, declares):
-        self.random, self.numbers, self.declares = random, count(1), declares
+    def __init__(self, random):
+        self.random, self.numbers = random, count(1)
         self.max_depth = random.choice([1, 1, 2, 2, 2, 3])
         self.a, self.async_, self.await_ = ("a", "async ", "await ") if random.random() < 0.3 else ("", "", "")
 
@@ -83,7 +82,7 @@ class Generator:
         return [line for statement in statements for line in statement(place._replace(depth=place.depth + 1))]
 
     def declared(self, form, lines):
-        return [f"with context.{form}():", lines] if self.declares else lines
+        return [f"with context.{form}():", lines]
 
     def name(self, kind, place):
         return f'{"f" if "{" in place.suffix else ""}"{kind}{next(self.numbers)}{place.suffix}"'
@@ -174,7 +173,7 @@ class Generator:
             return ["with suppress(Exception):", self.block(place.tried(is_guarded=True))]
         manager = self.random.choice(["OnExit", f"{self.a}finishing", f"{self.a}exit_stack"])
         step = self.step_call(self.name("exit", place))
-        step = f"{self.a}clean_up(context, lambda: {step})" if self.declares else step
+        step = f"{self.a}clean_up(context, lambda: {step})"
         return [f"{self.async_}with {manager}(lambda: {step}):", self.block(place.tried(is_guarded=False))]
 
     def loop(self, place):

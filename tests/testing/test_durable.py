@@ -17,7 +17,7 @@ from django.db import DatabaseError, connection, transaction
 
 from django_dhara import Discard, Limit, send, task
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.errors import ArgumentsError, Cancel, Suspended, TaskCanceled, TaskFailed, WaitTimeout
+from django_dhara.errors import ArgumentsError, Cancel, StepError, Suspended, TaskCanceled, TaskFailed, WaitTimeout
 from django_dhara.testing import (
     arun_all,
     enqueued,
@@ -444,15 +444,15 @@ def test_a_replay_exposes_an_effect_outside_a_step(backend):
         run_all(**options)
         return safe.call_count, unsafe.call_count
 
-    assert mails_sent() == (1, 1)
-    assert mails_sent(replay=True) == (1, 2)
+    assert mails_sent(replay=False) == (1, 1)
+    assert mails_sent() == mails_sent(replay=True) == (1, 2)
 
 
 @not_inline
 def test_a_replay_exposes_names_that_change(backend):
     start(lambda context: context.step(f"charge-{uuid4()}", int))
-    with pytest.raises(RuntimeError, match="names of its steps change"):
-        run_all(replay=True, max_runs=5, raise_errors=False)
+    with pytest.raises(StepError, match="on another path"):
+        run_all()
 
 
 @not_inline

@@ -190,7 +190,7 @@ def test_throttles_are_asserted():
         fetch.enqueue(7), run_all(), API.throttle(3600, 7)
     for limit, named in [(Limit(5), {}), (API, {"key": 8}), (None, {"seconds": 3})]:
         with pytest.raises(AssertionError, match="key '7' for 30 s"), assert_throttles(limit, **named):
-            fetch.enqueue(7), run_all()
+            fetch.enqueue(7), run_all(include_scheduled=True)
 
 
 @task

@@ -154,15 +154,15 @@ def test_a_thread_and_a_receiver_can_simulate(backend):
         thread = Thread(target=simulate_cancel)
         thread.start()
         thread.join()
-        return context.stopping, context.canceled
+        seen.extend([context.stopping, context.canceled])
 
     def receiver(**kwargs):
         simulate_shutdown()
 
-    SCRIPT["body"] = body
+    SCRIPT["body"], seen = body, []
     task_started.connect(receiver)
     try:
-        assert run(backend, scripted).return_value == [True, True]
+        assert (run(backend, scripted).state, seen) == ("CANCELED", [True, True])
     finally:
         task_started.disconnect(receiver)
 
@@ -198,7 +198,8 @@ def test_a_throttle_holds_back_only_its_key_even_after_a_rollback():
     run_all(leave_waiting=True, include_scheduled=True)
     assert RAN == [("a", 429), ("b", 200)]
     assert run_one(leave_waiting=True) is None
-    assert run_one() is not None
+    assert run_one() is None
+    assert run_one(include_scheduled=True) is not None
 
 
 @only("real")
@@ -214,7 +215,7 @@ def test_run_now_wakes_a_task_that_was_left_waiting():
 def test_the_error_of_an_endless_loop_names_the_option(monkeypatch):
     monkeypatch.setattr("django_dhara.testing.drain.MAX_RUNS", 3)
     with pytest.raises(RuntimeError, match="leave_waiting=True"):
-        push.enqueue("a", 429), run_all(max_runs=3)
+        push.enqueue("a", 429), run_all(max_runs=3, include_scheduled=True)
 
 
 # ------------------------------------------------------------------------------------------------------------- clocks

@@ -61,13 +61,9 @@ def test_a_missing_function_is_raised():
         run_all()
 
 
-def test_arguments_override_the_option(settings):
+def test_replays_and_errors_can_be_turned_off():
     count_runs.enqueue(2), flaky.enqueue()
     assert run_all(replay=False, raise_errors=False)[0].return_value == 1
-    settings.DHARA = {}
-    flaky.enqueue()
-    with pytest.raises(ZeroDivisionError):
-        run_all(raise_errors=True)
 
 
 def test_run_one_does_not_stop_at_the_first_step():

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from dataclasses import dataclass
-from functools import partial
 from itertools import takewhile
 
 from django_dhara.encoding.exceptions import causes
 from django_dhara.errors import StepError
-from django_dhara.steps.running.handling import Handling, later_literals
+from django_dhara.steps.running.handling import Handling
 
 _UNDECLARED = """\
 The step {name!r} was not run, because it starts while {error} is being handled. Declare what it is for, inside the \
@@ -45,8 +44,7 @@ class Declaration:
         waits = self.is_cleanup and not isinstance(error, GeneratorExit)  # that may come from a `break`
         # Unless the worker has canceled the function, a timeout has. That turns the cancellation into a TimeoutError.
         outgoing = TimeoutError() if isinstance(error, CancelledError) else error
-        skipped = partial(later_literals, error)
-        return Handling(error, outgoing if waits else None, hides_outgoing=True, find_skipped=skipped, is_declared=True)
+        return Handling(error, outgoing if waits else None, is_declared=True)
 
 
 class Declarations:
