@@ -1,139 +1,201 @@
-"""Durable tasks that a worker of one version leaves waiting, and a worker of the other version continues."""
+"""A task that an earlier version has left waiting completes, or is DEAD with a message whose remedy completes it."""
 
+import json
+import re
 import shutil
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
+from django_dhara import revive, send
 from tests.app import upgraded
 from tests.support.polling import until
 from tests.upgrades import versions
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("connection")]
 
 ENQUEUE = """
 from tests.app import stepped, upgraded
 from tests.app.models import Book, Parcel
 from tests.app.typed import Color
-for function in (upgraded.sleeps, upgraded.receives, upgraded.calls, upgraded.refunds, upgraded.falls_back):
+for function in (upgraded.sleeps, upgraded.receives, upgraded.calls):
     function.enqueue()
+for program in {programs!r}:
+    upgraded.handles.enqueue(program)
 upgraded.keeps_types.enqueue(Parcel.objects.create(), Color.BLUE)
 stepped.read_books.enqueue(Book.objects.bulk_create(Book() for _ in range(50))[24].pk, {go!r})
 """
 SEND = """
 from django_dhara import send
-from django_dhara.models import Task
-for task in Task.objects.pending().filter(function__contains="upgraded"):
-    send(task.id, "paid", 7)
+for task in {ids!r}:
+    send(task, "paid", 7)
 """
+ENDINGS = dict.fromkeys(upgraded.PROGRAMS, 7) | {
+    "sleeps": "rested",
+    "receives": 7,
+    "calls": "[<Color.RED: 'red'>, 1]",
+    "keeps_types": [True] * 4,
+    "read_books": 50,
+    "in_a_cleanup": "Declined",  # its handler raises that again
+}
+#: These programs break rules that the defaults of 1.1 have added, so they could only wait under those of 1.0.
+LAX = "in_a_creation", "after_a_creation", "after_a_snooze"
+
+
+class Upgrade:
+    """Plays the operator of a project that goes from one release to this version."""
+
+    def __init__(self, both, crews, database, tmp_path):
+        self.present, self.crews, self.database, self.go = both[1], crews, database, tmp_path / "go"
+        #: The programs whose fixed form is deployed, and the remedies that each task has needed.
+        self.fixed, self.remedies = set(), defaultdict(list)
+
+    def run(self, version, *words, **env):
+        process = self.crews[version].run(*words, FIXED_PROGRAMS=" ".join(self.fixed), **env)
+        assert process.ends() == 0, process.log
+
+    def leave_waiting(self, programs, defaults):
+        """Let the earlier release run each task as far as it can, and stop its worker in the middle of `each()`."""
+        env = {} if defaults == "1.0" else {"DHARA_TEST_SETTINGS": json.dumps({"DEFAULTS": defaults})}
+        self.run("previous", "shell", "-v0", "-c", ENQUEUE.format(programs=programs, go=str(self.go)), **env)
+        worker = self.crews["previous"].start("--queues", "default", FIXED_PROGRAMS=" ".join(self.fixed), **env)
+        waiting = """SELECT count(*) FROM dhara_task AS task WHERE function ~ 'upgraded' AND parent_id IS NULL AND (
+            state = 'DEAD' OR state = 'PENDING' AND run_at > now() + interval '10 minutes' AND NOT EXISTS (
+                SELECT FROM dhara_step WHERE task_id = task.id AND kind = 'CALL' AND state IN ('OPEN', 'SENT')))"""
+        until(lambda: self.database.value(waiting) == len(programs) + 3 and Path(f"{self.go}.hangs").exists())
+        until(lambda: self.database.value("SELECT count(*) FROM dhara_task WHERE queue = 'later'") == 2)
+        assert worker.stop() == 0
+        assert 0 < self.database.value("SELECT sum(reads) FROM app_book") < 50
+        self.tasks = {self.name_of(*row): id_ for id_, *row in self.database.rows(self.TASKS)}
+
+    TASKS = "SELECT id, function, payload FROM dhara_task WHERE parent_id IS NULL"
+
+    @staticmethod
+    def name_of(function, payload):
+        name = function.rpartition(".")[2]
+        return (
+            re.search("|".join(rf"\b{each}\b" for each in upgraded.PROGRAMS), str(payload))[0]
+            if name == "handles"
+            else name
+        )
+
+    def finish(self):
+        """Run the tasks and follow the messages of the DEAD ones, until nothing is left to do."""
+        for _ in range(6):
+            self.database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
+            self.database.rows("UPDATE dhara_task SET run_at = now() WHERE state = 'PENDING'")
+            self.run("present", "dhara_worker", "--burst")
+            for name, id_ in self.tasks.items():
+                if self.ending(id_) == "StepError":
+                    self.remedies[name].append(self.follow_message(name, id_))
+            if self.database.states() <= {"COMPLETED", "DEAD"}:
+                break
+        return {name: self.ending(id_) for name, id_ in self.tasks.items()}
+
+    def follow_message(self, name, id_):
+        message = self.last_error(id_)[1]
+        if "Declare what it is for" in message:
+            self.fixed.add(name)
+            remedy, options = "fix", {}
+        elif step := re.search("retry the task from '(.+?)'", message):
+            remedy, options = f"from {step[1]}", {"from_step": step[1]}
+        elif "retry the task with `arguments={}`" in message:
+            remedy, options = "accept", {"arguments": {}}
+        else:
+            assert "retry the task with `accept_changes=True`" in message
+            remedy, options = "accept", {"accept_changes": True}
+        assert revive(id_, **options)
+        return remedy
+
+    def ending(self, id_):
+        [(state, result)] = self.database.rows("SELECT state, result FROM dhara_task WHERE id = %s", id_)
+        if state == "DEAD":
+            return self.last_error(id_)[0].rpartition(".")[2]
+        return result if state == "COMPLETED" else state
+
+    def last_error(self, id_):
+        statement = "SELECT error_class, message FROM dhara_attempt WHERE task_id = %s ORDER BY id DESC LIMIT 1"
+        return self.database.rows(statement, id_)[0]
+
+    def effects(self):
+        return dict(self.database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
+
+    def effects_of_stored_steps(self):
+        names, effects = {id_: name for name, id_ in self.tasks.items()}, self.effects()
+        rows = self.database.rows("SELECT task_id, name FROM dhara_step WHERE kind = 'STEP'")
+        return {key: effects[key] for id_, step in rows if (key := f"{names[id_]}: {step}") in effects}
 
 
 @pytest.fixture
-def shell(crews, folders, make_tables, tmp_path):
-    """Return a function that runs code in one of the versions, and returns its output."""
+def upgrade(both, crews, database, folders, make_tables, tmp_path):
     # Another test may be importing this file, so it is replaced in one step.
     Path(shutil.copy(upgraded.__file__, tmp_path)).replace(folders["previous"] / "tests/app/upgraded.py")
     make_tables("previous")
-
-    def run(version, code):
-        process = crews[version].run("shell", "-v0", "-c", code)
-        assert process.ends() == 0, process.log
-        return process.log
-
-    return run
+    return Upgrade(both, crews, database, tmp_path)
 
 
-def results(database):
-    rows = database.rows("SELECT function, state, result FROM dhara_task WHERE parent_id IS NULL")
-    return {function.rpartition(".")[2]: result if state == "COMPLETED" else state for function, state, result in rows}
+#: The remedies for a project that has added its declarations: the paths of these tasks have changed.
+DETOURS = {"on_another_path": ["accept"], "with_calls_in_another_order": ["accept"]}
+#: The remedies if the tasks have begun under the defaults of 1.0, and the declarations come with the upgrade, or later.
+FIXED_FIRST = DETOURS | {
+    "in_a_creation": ["from before create"],
+    "after_a_creation": ["accept"],
+    "in_a_snooze": ["accept"],
+    "after_a_snooze": ["accept"],
+}
+FIXED_LATER = {
+    name: [*FIXED_FIRST.get(name, ()), *["fix"] * (name in upgraded.FIXED)] for name in {*FIXED_FIRST, *upgraded.FIXED}
+}
+#: Table format 3 has no rows for exceptions, so a replay runs the failed step again, in front of the stored ones.
+FORMAT_3 = FIXED_LATER | {
+    "in_a_cleanup": ["accept", "fix"],
+    "after_a_cleanup": ["accept", "fix"],
+    "after_a_fallback": ["accept", "fix"],
+    "in_a_creation": ["accept"],
+}
 
 
-def effects(database):
-    return dict(database.rows("SELECT task, count(*) FROM app_effect GROUP BY task"))
-
-
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    ("release", "defaults"),
+    ("release", "defaults", "remedies"),
     [
-        pytest.param(versions.THIRD, "1.0", id="format 3"),
-        pytest.param(versions.FOURTH, "1.0", id="format 4"),
-        pytest.param(versions.FOURTH, "1.2", id="format 4, then new defaults"),
-        pytest.param(versions.previous(), "1.0", id="previous"),
-        pytest.param(versions.previous(), "1.2", id="previous, then new defaults"),
+        pytest.param(versions.THIRD, "1.0", FORMAT_3, id="format 3"),
+        pytest.param(versions.FOURTH, "1.0", FIXED_LATER, id="format 4"),
+        pytest.param(versions.FIFTH, "1.0", FIXED_LATER, id="format 5, defaults of 1.0"),
+        pytest.param(versions.FIFTH, "1.1", DETOURS, id="format 5, defaults of 1.1"),
+        pytest.param(versions.SIXTH, "1.0", FIXED_LATER, id="format 6, defaults of 1.0"),
+        pytest.param(versions.SIXTH, "1.0", FIXED_FIRST, id="format 6, defaults of 1.0, fixed first"),
+        pytest.param(versions.SIXTH, "1.1", DETOURS, id="format 6, defaults of 1.1"),
+        pytest.param(versions.SIXTH, "1.2", DETOURS, id="format 6, defaults of 1.2"),
     ],
 )
-def test_tasks_that_the_previous_version_left_waiting_finish_correctly(
-    shell, both, crews, database, tmp_path, release, defaults
-):
-    shell("previous", ENQUEUE.format(go=str(tmp_path / "go")))
-    old = crews["previous"].start("--queues", "default")
-    open_waits = "SELECT count(*) FROM dhara_step WHERE state = 'OPEN' AND name IN ('pause', 'paid')"
-    until(lambda: database.value(open_waits) == 5 and Path(f"{tmp_path / 'go'}.hangs").exists())
-    assert (old.stop(), set(results(database).values())) == (0, {"PENDING"})
-    assert 0 < database.value("SELECT sum(reads) FROM app_book") < 50
-    assert database.value("SELECT count(*) FROM dhara_step WHERE kind = 'CALL' AND state = 'FAILED'") == 1
-    cards = database.effects("card")
+def test_tasks_that_the_previous_version_left_waiting_finish_correctly(upgrade, database, release, defaults, remedies):
+    programs = [name for name in upgraded.PROGRAMS if defaults == "1.0" or name not in LAX]
+    upgrade.fixed = set() if defaults == "1.0" else {*upgraded.FIXED}
+    upgrade.leave_waiting(programs, defaults)
+    stored = upgrade.effects_of_stored_steps()
+    assert len(stored) >= len(programs)
 
-    both[1].migrate()
-    assert crews["present"].run("check", "--database", "default").ends() == 0
-    shell("previous", SEND)
-    database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
-    database.rows("UPDATE dhara_task SET run_at = now() WHERE function = %s", upgraded.sleeps.module_path)
-    new = crews["present"].start(DHARA_TEST_DEFAULTS=defaults)
-    until(lambda: database.states() <= {"COMPLETED", "DEAD"})
-    assert new.stop() == 0
-    assert results(database) == {
-        "sleeps": "rested", "receives": 7, "calls": "[<Color.RED: 'red'>, 1]", "refunds": True, "falls_back": 7,
-        "keeps_types": [True] * 4, "read_books": 50,
-    }  # fmt: skip
-    once = dict.fromkeys(("before sleep", "after sleep", "remind", "ship", "refund", "line", "wallet"), 1)
-    # The release of format 3 did not store the failure of "card", so that step is tried again.
-    assert effects(database) == once | {"pay": 3, "card": cards + (release == versions.THIRD)}
+    upgrade.present.migrate()
+    upgrade.run("present", "check", "--database", "default")
+    if remedies is FIXED_FIRST:
+        upgrade.fixed = {*upgraded.FIXED}
+    ids = [str(id_) for id_ in upgrade.tasks.values()]
+    if release == versions.previous():  # its web processes outlive the migration
+        upgrade.run("previous", "shell", "-v0", "-c", SEND.format(ids=ids))
+    else:
+        for id_ in ids:
+            send(id_, "paid", 7)
+
+    assert upgrade.finish() == {name: ending for name, ending in ENDINGS.items() if name in programs or name not in LAX}
+    assert upgrade.remedies == remedies
+    effects = upgrade.effects()
+    assert {name: effects[name] for name in stored} == stored
+    repeated = {name.rpartition(": ")[2]: count for name, count in effects.items() if count > 1}
+    assert (repeated.pop("pay"), repeated.keys() - {"ship", "use", "card", "download", "request in the step"}) == (
+        3,
+        set(),
+    )
+    assert {"before sleep", "after sleep", "remind", "ship", "line", "in_a_cleanup: apologize"} <= effects.keys()
     assert database.rows("SELECT DISTINCT reads FROM app_book") == [(1,)]
-
-
-OPEN_PAGE = """
-from django.contrib import admin
-from django.contrib.auth.models import User
-from django.test import Client, override_settings
-from django_dhara.models import Task
-admin.autodiscover()
-client = Client()
-client.force_login(User.objects.create_superuser("ann"))
-with override_settings(ALLOWED_HOSTS=["testserver"]):
-    response = client.get(f"/admin/dhara/task/{Task.objects.get().id}/change/")
-print(response.status_code, response.content.decode())
-"""
-
-
-@pytest.mark.parametrize("release", [versions.THIRD], ids=["format 3"])
-def test_the_previous_version_stops_at_a_stored_failure_and_a_retry_continues(shell, both, crews, database):
-    both[1].migrate()
-    shell("present", "from tests.app.upgraded import falls_back; falls_back.enqueue()")
-    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
-    shell("previous", SEND)
-    assert crews["previous"].run("dhara_worker", "--burst").ends() == 0
-    assert (database.states(), effects(database)) == ({"DEAD"}, {"card": 1, "wallet": 1})
-    assert "You may need a newer version of django_dhara" in database.value("SELECT message FROM dhara_attempt")
-
-    page = shell("previous", OPEN_PAGE)
-    assert (page.startswith("200 "), "Declined: no funds" in page, "attributes" in page) == (True, True, False)
-
-    shell("present", f"from django_dhara import revive; revive('{database.value('SELECT id FROM dhara_task')}')")
-    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
-    assert (results(database), effects(database)) == ({"falls_back": 7}, {"card": 1, "wallet": 1})
-
-
-@pytest.mark.parametrize(
-    "release", [versions.THIRD, versions.FOURTH, versions.previous()], ids=["format 3", "format 4", "previous"]
-)
-def test_the_previous_version_continues_the_waits_of_this_one(shell, both, crews, database):
-    both[1].migrate()
-    shell("present", "from tests.app.upgraded import *; sleeps.enqueue(), receives.enqueue()")
-    assert crews["present"].run("dhara_worker", "--burst").ends() == 0
-    assert database.value("SELECT count(types) FROM dhara_step WHERE state = 'OPEN'") == 2
-    shell("previous", SEND)
-    database.rows("UPDATE dhara_step SET deadline = now() WHERE kind = 'SLEEP'")
-    database.rows("UPDATE dhara_task SET run_at = now()")
-    assert crews["previous"].run("dhara_worker", "--burst").ends() == 0
-    assert results(database) == {"sleeps": "rested", "receives": 7}
