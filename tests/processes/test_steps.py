@@ -130,7 +130,7 @@ def test_each_row_takes_effect_once(crew, database, tmp_path, fault):
         until(lambda: outcome(result) == "CANCELED")
     else:
         crew.rescue(worker) if fault == "kill" else worker.stop()
-    assert Book.objects.filter(reads=1).count() in (range(1, 25) if fault == "kill" else [25])
+    assert Book.objects.filter(reads=1).count() in ([25] if fault == "deploy" else range(1, 25))
     assert row(result).interrupted == 0
     revive(result) if fault == "cancel" else crew.start()
     assert (result.wait(TIMEOUT), Book.objects.filter(reads=1).count()) == (50, 50)

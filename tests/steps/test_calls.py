@@ -244,7 +244,7 @@ def test_cancel_reaches_the_called_tasks_and_so_does_the_flow():
     work()
     assert (cancel(result), result.flow.counts()["CANCELED"]) == ("canceled", 3)
     assert (result.flow.revive(), result.flow.cancel(), result.flow.revive()) == (3, 3, 3)
-    work()
+    resume()
     assert outcome(result) == [3, 4]
     assert result.flow.delete() == 3
     assert (Task.objects.count(), Link.objects.count(), Step.objects.count()) == (0, 0, 0)

@@ -1192,7 +1192,7 @@ def test_pytests_report_of_a_failing_test_says_why_its_tasks_failed(project):
     assert "- Tasks that failed in this test -" in mail
     assert "test_project.send failed:\nTraceback" in mail
     assert "OSError: no mail server" in mail
-    assert "test_project.sum_up failed 5 times:\nTraceback" in sums
+    assert "test_project.sum_up failed 20 times:\nTraceback" in sums
     assert "no mail server" not in sums
     assert "Tasks that failed" not in nothing
 
