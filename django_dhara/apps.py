@@ -25,7 +25,7 @@ class DharaConfig(AppConfig):
         _wait_for_fix_on_load_error()
 
     def ready(self) -> None:
-        from django.db.models.signals import post_migrate, pre_migrate
+        from django.db.models.signals import pre_migrate
 
         from django_dhara import checks
         from django_dhara.conf import project
@@ -33,7 +33,6 @@ class DharaConfig(AppConfig):
         from django_dhara.telemetry import counters, log_receivers
 
         pre_migrate.connect(_protect_other_apps, sender=self)
-        post_migrate.connect(_record_squash, sender=self)
         checks.install()
         mail_checks.install()
         log_receivers.install()
@@ -48,13 +47,6 @@ def _protect_other_apps(plan: Any = None, **kwargs: Any) -> None:
     from django_dhara.management.migration_history import refuse_to_unapply_dependents
 
     refuse_to_unapply_dependents([migration for migration, is_backwards in plan or () if is_backwards])
-
-
-def _record_squash(using: str, plan: object = None, **kwargs: Any) -> None:
-    if plan is not None:  # `flush` sends this signal too, without a plan
-        from django_dhara.management.migration_history import allow_missing_squash
-
-        allow_missing_squash(using)
 
 
 def _opt_out_of_query_caches() -> None:

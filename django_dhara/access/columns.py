@@ -10,17 +10,17 @@ from django.db.models import Func, TextField
 from django.db.models.functions import Cast
 
 from django_dhara.encoding import private
-from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, OPTIONS_KEY
+from django_dhara.encoding.payload import OPTIONS_KEY
 
 _OPTIONS = f"%(expressions)s -> '{OPTIONS_KEY}'"
 #: The options that are shown as metadata. The others are internal, or have their own fields in the admin and the API.
 _SHOWN_OPTIONS = f"""jsonb_strip_nulls(jsonb_build_object(
     'max_lost', {_OPTIONS} -> 'max_lost', 'soft_timeout', {_OPTIONS} -> 'soft_timeout'))"""
 _WITHOUT_NOTES = {
-    "payload": f"""CASE WHEN %(expressions)s ->> 'ended' = '{NEEDS_NEWER_WORKER}'
-        THEN %(expressions)s - 'ended' - 'types' - '{private.KEY}'
-        WHEN jsonb_typeof(%(expressions)s) = 'object' THEN %(expressions)s - '{private.KEY}'
-        ELSE %(expressions)s END""",
+    # In table formats 3 to 6, type notes come with a message under "ended".
+    "payload": f"""CASE WHEN jsonb_typeof(%(expressions)s) <> 'object' THEN %(expressions)s
+        WHEN %(expressions)s ? 'types' THEN %(expressions)s - 'ended' - 'types' - '{private.KEY}'
+        ELSE %(expressions)s - '{private.KEY}' END""",
     "metadata": f"""CASE WHEN jsonb_typeof({_OPTIONS}) IS DISTINCT FROM 'object' THEN %(expressions)s
         WHEN {_SHOWN_OPTIONS} <> '{{}}' THEN %(expressions)s || jsonb_build_object('{OPTIONS_KEY}', {_SHOWN_OPTIONS})
         ELSE nullif(%(expressions)s - '{OPTIONS_KEY}', '{{}}') END""",

@@ -1,7 +1,7 @@
 """The history of a task's corrections: who changed which arguments, and when.
 
 The entries are kept in the task's metadata. The old and new values are kept apart from them, in the private part of the
-payload, so that any release erases them with the arguments. A value that `REDACT` hides is not stored at all.
+payload, so that they are erased with the arguments. A value that `REDACT` hides is not stored at all.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ from itertools import groupby
 from threading import Event, Thread
 from time import monotonic, sleep
 
-import psycopg
-
 from django_dhara.alerts import channels, outbox, watch, web
 from django_dhara.alerts.direct import DirectAlert
 from django_dhara.conf import project
@@ -102,14 +100,7 @@ class Alerter(_ThreadedService):
         self._follow_health()
         if not channels.enabled() or (self._is_running("check") and self._own_alert is None):
             return
-        try:
-            has_turn = watch.take_turn(execute, self._pause * (0.9 if self._is_healthy() else MISSED_TURNS))
-        except psycopg.errors.UndefinedTable:
-            log_lines.ALERT_FAILED.log_throttled(
-                "", channel="check", reason="a table is missing; run `manage.py migrate`"
-            )
-            return
-        if has_turn:
+        if watch.take_turn(execute, self._pause * (0.9 if self._is_healthy() else MISSED_TURNS)):
             self._has_checked.clear()
             self._start("check", self._check)
             if self._own_alert is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from django.conf import settings
 from django.core.checks import CheckMessage, Error, Info, Warning
 from django.db import DatabaseError
 
@@ -14,10 +13,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.stats.compatibility import QUERY_SECONDS, REMEDIES, Mismatch, compare
 
-_IDS = {
-    "function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "row": "dhara.E027",
-    "backend": "dhara.E028", "payload": "dhara.E025",
-}  # fmt: skip
+_IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "backend": "dhara.E028"}
 
 
 def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iterator[CheckMessage]:
@@ -45,5 +41,5 @@ def _report(mismatches: Iterable[Mismatch], place: str) -> Iterator[CheckMessage
     for mismatch in mismatches:
         if mismatch.kind not in ("row", "payload"):  # those are faults of the data, which must not stop a deploy
             yield Error(f"This code cannot run {mismatch}.", REMEDIES[mismatch.kind], place, _IDS[mismatch.kind])
-        elif _IDS[mismatch.kind] not in settings.SILENCED_SYSTEM_CHECKS:  # they were errors in 1.1
+        else:
             yield Warning(f"No worker can run {mismatch}.", REMEDIES[mismatch.kind], place, "dhara.W030")

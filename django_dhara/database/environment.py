@@ -16,8 +16,8 @@ from django_dhara.telemetry import log_lines
 #: How often a process that has found another name looks again.
 RECHECK_SECONDS = 1.0
 
-#: NULL if the table does not exist yet. A role needs no privilege for it until a name has been stored. From then on,
-#: a missing privilege is an error.
+#: NULL if the table does not exist, as during a restore. A role needs no privilege for it until a name has been stored.
+#: From then on, a missing privilege is an error.
 _SHOULD_READ = """/* dhara:has_environment */
 SELECT has_table_privilege(relation, 'SELECT') OR pg_relation_size(relation) > 0
 FROM to_regclass('dhara_environment') AS relation

@@ -30,7 +30,7 @@ def is_child_of(parent: str) -> str:
 
 
 NEWEST_CHILD = "parent_id DESC, id DESC"
-#: The `when` of a task that has been released. It is NULL for "succeeded", and if the previous version released it.
+#: The `when` of a task that has been released. It is NULL for "succeeded", and in table format 2.
 RELEASED_WHEN = f"metadata -> '{OPTIONS_KEY}' ->> 'when'"
 #: SQL condition: the task was released with `when="ended"`. The task that closes an admin action has no result.
 IS_CLOSING = f"""coalesce(

@@ -43,8 +43,6 @@ _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) 
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
 _TOKEN_PREFIX = "\x01"
-#: Workers running Dhara's first release safely ignore this notification, because to them it looks like another worker's
-#: test token.
 _TASK_PREFIX = f"{_TOKEN_PREFIX}task "
 
 _last_sent_at: dict[tuple[str, str], float] = {}

@@ -280,12 +280,7 @@ def skip_scan(name: str, table: str, key: str, condition: str = "true", *, by_ba
 )"""
 
 
-def has_index(name: str) -> str:
-    """Return an SQL condition that skips a scan until a migration has finished building its index."""
-    return f"EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass('{name}') AND indisvalid)"
-
-
 def can_use_table(execute: Execute, table: str, privilege: str = "SELECT") -> bool:
-    """Return whether a table that older formats lack exists, and has been granted to this role."""
-    statement = "/* dhara:has_table */ SELECT has_table_privilege(to_regclass(%(table)s), %(privilege)s)"
+    """Return whether this role has a privilege on a table."""
+    statement = "/* dhara:has_privilege */ SELECT has_table_privilege(%(table)s::text, %(privilege)s)"
     return bool(execute(statement, {"table": table, "privilege": privilege})[0][0])

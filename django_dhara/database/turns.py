@@ -22,5 +22,5 @@ def take_turn(execute: Execute, subject: str, gap: float) -> bool:
     id_ = int.from_bytes(sha256(subject.encode()).digest()[:7])
     try:
         return bool(execute(_TAKE_TURN, {"id": id_, "gap": gap}))
-    except (psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
-        return True  # the work goes on during the upgrade that adds the table
+    except psycopg.errors.InsufficientPrivilege:
+        return True  # it is better to repeat the work than to leave it undone

@@ -29,8 +29,7 @@ NOT_SERVED = ProblemType(
 UNKNOWN_LIMIT = ProblemType(
     "dhara.D101", Severity.WARNING,
     "Tasks are waiting under a limit that no live worker declares",
-    "The workers are running a different version of the code. Workers on the first release of django_dhara never start "
-    "held tasks.",
+    "The workers are running a different version of the code.",
     "Deploy this version of the code to the workers that serve the queue {queue}.",
 )  # fmt: skip
 LIMIT_BACKLOG = ProblemType(

@@ -39,11 +39,6 @@ __all__ = [
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
 
-#: The value of the "ended" key in a payload that has type notes. It stops older workers from running the task; see
-#: `calls.py`.
-NEEDS_NEWER_WORKER = "This task has typed arguments, which need a newer django_dhara."
-
-
 class Types(NamedTuple):
     """The type notes of a call's arguments, which record their original Python types; see `typed.py`."""
 
@@ -133,8 +128,8 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 
 def followed(text: str) -> str | None:
     """For a task that was enqueued by `@on(task)`, return the id of the triggering task. Otherwise, return None."""
-    task_id = _DECODER.decode(text).get("ended") if '"ended"' in text else None
-    return None if task_id == NEEDS_NEWER_WORKER else task_id
+    row = _DECODER.decode(text) if '"ended"' in text else {}
+    return None if is_typed(row) else row.get("ended")  # table formats 3 to 6 have a message there in typed calls
 
 
 def types_of(text: str) -> Types | None:
@@ -143,17 +138,17 @@ def types_of(text: str) -> Types | None:
     Raises:
         PayloadError: the notes are malformed.
     """
-    row = _DECODER.decode(text) if NEEDS_NEWER_WORKER in text else {}
-    return Types(*_parts(row.get("types"))) if row.get("ended") == NEEDS_NEWER_WORKER else None
+    row = _DECODER.decode(text) if '"types"' in text else {}
+    return Types(*_parts(row["types"])) if is_typed(row) else None
 
 
 def is_typed(stored: Any) -> bool:
     """Return whether an already parsed payload contains type notes."""
-    return isinstance(stored, dict) and stored.get("ended") == NEEDS_NEWER_WORKER
+    return isinstance(stored, dict) and "types" in stored
 
 
 def without_types(stored: Any) -> Any:
-    """Return an already parsed payload without the extra keys that are stored for typed arguments."""
+    """Return an already parsed payload without its type notes. In table formats 3 to 6, they come with "ended"."""
     return {key: stored[key] for key in stored if key not in ("ended", "types")} if is_typed(stored) else stored
 
 
@@ -166,8 +161,8 @@ def canonical_hash(encoded: Encoded) -> bytes:
     """Hash the arguments to 16 bytes. Calls with equal arguments have equal hashes, whatever the order of keys.
 
     Arguments are equal if the function receives equal values of the same types. So 1, 1.0 and True differ, as they do
-    in JSON. (1, 2) and [1, 2] are equal after normalization. So are 1e16 and 10 ** 16, which earlier releases stored
-    alike. The arguments that `decode` reads from the stored row have the same hash.
+    in JSON. (1, 2) and [1, 2] are equal after normalization. So are 1e16 and 10 ** 16, which table formats 1 to 3
+    store alike. The arguments that `decode` reads from the stored row have the same hash.
     """
     text = expand_floats(_canonical({"args": encoded.args, "kwargs": encoded.kwargs}), "")
     return blake2b(text.encode(), digest_size=16).digest()

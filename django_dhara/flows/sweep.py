@@ -1,9 +1,8 @@
 """The periodic sweep. It checks all links that are not COMPLETED, then all tasks with unmet dependencies, and
 then all tasks that wait in `context.run()`.
 
-The sweep handles three cases: a worker crashed before it could advance a flow, a task was finished by a worker running
-this package's first release, or a row was deleted manually. It runs in batches, called *slices*. One worker at a time
-processes a slice, starting where the previous slice ended.
+The sweep handles two cases: a worker crashed before it could advance a flow, or a row was deleted manually. It runs in
+batches, called *slices*. One worker at a time processes a slice, starting where the previous slice ended.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The mark is a prefix of the task's `error_fingerprint`. That column is in the index of dead tasks, so counting the
 unresolved ones still needs no table rows. The mark outlasts the copy, and is removed if the task is retried.
 
-A worker sets the mark right after it has settled a copy. In case it has crashed in between, or is of the previous
-release, the mark is also set before a copy is deleted.
+A worker sets the mark right after it has settled a copy. It may crash in between, and table formats 1 to 3 have no
+marks, so the mark is also set before a copy is deleted.
 """
 
 from __future__ import annotations

@@ -184,7 +184,7 @@ def read(execute: Execute, backend: str, keys: Collection[str]) -> tuple[datetim
     """Return the database's time, and the state of those keys that have a row."""
     try:
         [[now, rows]] = execute(_READ, {"backend": backend, "key": array([*keys])})
-    except _NO_TABLE as error:
+    except psycopg.errors.InsufficientPrivilege as error:
         log_lines.BREAKER_UNUSABLE.log_throttled("", reason=error)
         return datetime.now(UTC), {}
     states = {key: _to_state(row) for key, row in json.loads(rows or "{}").items()}
@@ -198,8 +198,6 @@ def _to_state(row: dict[str, Any]) -> BreakerState:
 
 
 _TIMES = ("failing_since", "opened_at", "closed_at", "due_at", "recovers_until")
-#: A worker goes on without its breakers during the upgrade that adds their table.
-_NO_TABLE = psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege
 _WRITE = f"""/* dhara:change_breakers */
 INSERT INTO dhara_breaker AS known
 SELECT * FROM jsonb_populate_recordset(NULL::dhara_breaker, %(rows)s::jsonb) ORDER BY key
@@ -211,7 +209,7 @@ RETURNING key
 
 
 def write(execute: Execute, backend: str, states: Mapping[str, BreakerState], now: datetime) -> set[str] | None:
-    """Store new states. Return the keys that were skipped because their rows have changed, or None without a table."""
+    """Store new states. Return the keys that were skipped because their rows have changed, or None without access."""
     rows = [
         state._asdict()
         | {"key": key, "backend": backend, "version": state.version + 1}
@@ -220,7 +218,7 @@ def write(execute: Execute, backend: str, states: Mapping[str, BreakerState], no
     ]
     try:
         written = execute(_WRITE, {"rows": json.dumps(rows, default=datetime.isoformat)}) if rows else ()
-    except _NO_TABLE as error:
+    except psycopg.errors.InsufficientPrivilege as error:
         log_lines.BREAKER_UNUSABLE.log_throttled("", reason=error)
         return None
     return states.keys() - {key for (key,) in written}

@@ -3,7 +3,7 @@
 A scan of all running tasks is slow while a transaction holds an old snapshot, because PostgreSQL then keeps the index
 entries of finished tasks. So each claim also lists the key's holders in the key's row, and the next count only looks up
 those tasks. Only claims add holders, so the list is complete as long as the key's version (`stamp`) is the one that was
-stored with it. Otherwise the count falls back to the scan, for example after a claim by an earlier release.
+stored with it. Otherwise the count falls back to the scan, as for keys stored in table format 2.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ MAX_HOLDERS = 100
 #: How long a worker relies on a scan. This must be shorter than the time after which an unused key's row is pruned.
 SCAN_SECONDS = 60.0
 
-#: Selects the tasks that occupy a limit's slots. A PENDING task counts too, because a worker running this package's
-#: first release could start it. The ORDER BY makes the planner use a plain index scan. Such a scan marks the index
-#: entries of finished tasks as dead, so later scans can skip them.
+#: Selects the tasks that occupy a limit's slots. A PENDING task counts too; see `claim.PENDING_LIMITED`. The ORDER BY
+#: makes the planner use a plain index scan. Such a scan marks the index entries of finished tasks as dead, so later
+#: scans can skip them.
 SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 

@@ -33,14 +33,6 @@ BROKEN_PIPE_EXIT_CODE = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 
 MAX_CHARACTERS = 800
 
 
-class CommandFailed(CommandError, SystemExit):
-    """An exit code other than 0, under `call_command()`. Callers that were written for 1.0 catch `SystemExit`."""
-
-    def __init__(self, *args: Any, returncode: int = 1) -> None:
-        super().__init__(*args, returncode=returncode)
-        self.code = returncode
-
-
 class Command(BaseCommand):
     """The base class of the management commands. It reports usage errors and database errors in one line."""
 
@@ -52,7 +44,7 @@ class Command(BaseCommand):
         try:
             with _exit_on_broken_pipe(), database_errors.as_command_errors() if self.tells_outages else nullcontext():
                 return super().execute(*args, **options)
-        except (SystemCheckError, CommandFailed):
+        except SystemCheckError:
             raise
         except CommandError as error:
             raise CommandError(to_one_line(str(error)), returncode=error.returncode) from error
@@ -74,7 +66,7 @@ class Command(BaseCommand):
         if code and self._called_from_command_line:  # type: ignore[attr-defined]
             sys.exit(code)
         if code:
-            raise CommandFailed(f"{self._name} failed with exit code {code}.", returncode=code)
+            raise CommandError(f"{self._name} failed with exit code {code}.", returncode=code)
 
     def for_each_backend(self, alias: str, action: Callable[[DharaBackend], None]) -> None:
         """Apply an action to a backend, or to each of its shards. A shard that fails does not stop the others."""

@@ -14,20 +14,19 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.core.management.base import CommandError
-from django.db import connections, migrations
+from django.db import migrations
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
 
-from django_dhara.database.schema import SQUASHED_MIGRATION
 from django_dhara.management import migration_digest
 from django_dhara.models import AppliedMigration
 
 #: Dhara's own migrations that were rewritten after their release without changing their effect on the database. This
 #: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
-#: comparing, so that the previous release still recognizes these migrations.
+#: comparing, because databases of every table format may have recorded it.
 REWRITTEN = {
     # 0000_squashed_0024
     "1:729a6e11fe7f466ef87a8e6d26e24e5c2337e1f03ef24e0827f1af2b865a190d":
@@ -79,21 +78,6 @@ class MigrationName(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.app}.{self.name}"
-
-
-_OUR_SQUASH = MigrationName("dhara", SQUASHED_MIGRATION)
-
-
-def allow_missing_squash(alias: str) -> None:
-    """Keep the previous release, which lacks Dhara's squashed migration, from reporting that as deleted.
-
-    Django records the squashed migration in every `migrate`, even if it does not run it.
-    """
-    connection = connections[alias]
-    is_recorded = _OUR_SQUASH in MigrationRecorder(connection).applied_migrations()
-    if is_recorded and AppliedMigration._meta.db_table in connection.introspection.table_names():  # noqa: SLF001
-        row = AppliedMigration(app=_OUR_SQUASH.app, name=_OUR_SQUASH.name, file_may_go=True)
-        AppliedMigration.objects.using(alias).bulk_create([row], ignore_conflicts=True)
 
 
 def refuse_to_unapply_dependents(backwards: Collection[migrations.Migration]) -> None:
@@ -200,7 +184,7 @@ class History:
             if not is_missing and (is_accepted or not migration_digest.is_comparable(row.digest)):
                 row.digest = self._get_digest(name)
             may_be_missing = is_accepted or (stored_row is not None and stored_row.file_may_go)
-            row.file_may_go = name == _OUR_SQUASH or name in self._replaced or (is_missing and may_be_missing)
+            row.file_may_go = name in self._replaced or (is_missing and may_be_missing)
             row.accepted_at = Now() if is_accepted else stored_row.accepted_at if stored_row else None
             # There is nothing to store for a missing file that has not been accepted.
             if (row.digest or row.file_may_go) and (

@@ -1,7 +1,7 @@
 """The logs of runs. See `logs/__init__.py` for the design.
 
 The table also holds the warnings of tasks: each is a log of one line, with a negative number in place of a lease, and
-its kind in place of a logger. So they cost the task table nothing, and the previous release prunes and erases them too.
+its kind in place of a logger. So they cost the task table nothing, and are pruned and erased like logs.
 """
 
 from __future__ import annotations

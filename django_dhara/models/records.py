@@ -83,7 +83,6 @@ class AppliedMigration(models.Model):
 
     The command records both the migrations that it applies and those that were already applied. It reads the table
     before running any migrations, so future versions of the code must keep working with the current columns.
-    Django's own `migrate` adds one row, for Dhara's squashed migration; see `allow_missing_squash()`.
     """
 
     id = models.BigAutoField(primary_key=True)

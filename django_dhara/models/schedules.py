@@ -14,8 +14,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import readable
 
-#: The `task_id` of a slot that was SKIPPED because no worker had started it in time. This is not an `Outcome` of its
-#: own, because the previous release would not be able to display that.
+#: The `task_id` of a slot that was SKIPPED because no worker had started it in time.
 MISSED_TASK = UUID(int=0)
 
 
@@ -33,8 +32,6 @@ class Schedule(models.Model):
     source = models.CharField(
         choices=Source.choices, help_text="Where the schedule was defined. This determines where it can be edited."
     )
-    #: This flag is a separate column rather than a new `Source` value, because the previous release would not be able
-    #: to display an unknown source.
     by_api = models.BooleanField(
         null=True, help_text="Whether a PROGRAM schedule was created through the HTTP API. Null if unknown."
     )

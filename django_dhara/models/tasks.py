@@ -213,8 +213,7 @@ class Task(models.Model):
             ("enqueue_task", "Can run tasks by hand"),
         )
         constraints = (
-            # Code from the first release ignores the `awaits` column. This constraint prevents that code from setting a
-            # task to PENDING while the task is still waiting for other tasks.
+            # A task that still waits for other tasks cannot be PENDING.
             models.CheckConstraint(
                 name="dhara_task_state",
                 condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)

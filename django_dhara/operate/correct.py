@@ -22,7 +22,7 @@ from django_dhara.access.stored_call import OMITTED, InvalidEdit, StoredCall, ar
 from django_dhara.commands.definition import check_input
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
-from django_dhara.encoding import calls, payload, private, stored_options
+from django_dhara.encoding import payload, private, stored_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.objects import list_objects
 from django_dhara.enqueue.rows import build_row
@@ -135,8 +135,6 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
     routing.check_same_shard(stored.to_call(), call)
     routing.check_call_instances(call, is_input=is_input)
     if (form := inputs.form_of(stored.encoded.text)) and f'"{MARK}"' in row.encoded.text:
-        if stored.encoded.types and not row.encoded.types:  # the results may have types; see `inputs.encode()`
-            row.encoded = calls.with_types(row.encoded, payload.Types([], {}), 2**31)
         row.encoded = replace(row.encoded, text=f'{row.encoded.text[:-1]},"inputs":{compact(form)}}}')
     return row
 

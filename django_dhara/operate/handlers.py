@@ -75,8 +75,8 @@ class FailureHandlers(NamedTuple):
 #:   are enqueued when a task ends, so they are among its newest children. Large payloads are not read, because a
 #:   follower's payload is always small.
 #:
-#: A handler that still waits for a DEAD task is about to be released. The previous version did not record the
-#: `when` of the tasks that it released, so each task that it released after a failure counts as a handler.
+#: A handler that still waits for a DEAD task is about to be released. Table format 2 lacks the `when` of released
+#: tasks, so each of them that was released after a failure counts as a handler.
 _HANDLERS = f"""/* dhara:failure_handlers */
 WITH RECURSIVE same(id) AS (
     SELECT unnest(%(id)s::uuid[])

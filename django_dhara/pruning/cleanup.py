@@ -68,9 +68,8 @@ def delete_steps_and_logs(execute: Execute, ids: Sequence[UUID]) -> None:
 class Orphans:
     """A pruning job for steps or logs that have outlived their task.
 
-    They remain if a task had very many steps, if a message or a log arrived just as its task was deleted, or if an
-    earlier release deleted the task. Each round of pruning checks one batch of tasks, and goes on only while it finds
-    orphans.
+    They remain if a task had very many steps, if a message or a log arrived just as its task was deleted, or if the
+    task was deleted by hand. Each round of pruning checks one batch of tasks, and goes on only while it finds orphans.
 
     Args:
         batch: the number of tasks to check at once. It is returned if the job should be called again.

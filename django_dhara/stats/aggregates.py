@@ -142,7 +142,7 @@ def recent_history(alias: str, backend: str | None) -> History:
 def summarize_period(execute: Execute) -> bool:
     """Store the summary of one period that lacks it, and return whether there was such a period."""
     window = _Window.now(execute, RANGES["24h"], dict.fromkeys(("backend", "queue", "function", "worker")))
-    if period := summaries.find_missing(execute) if window.has_summaries else None:
+    if period := summaries.find_missing(execute):
         window.parameters.update(
             step=timedelta(minutes=1), since=period[0], gap_start=period[0], gap_end=period[0], until=period[1]
         )
@@ -225,13 +225,13 @@ class _Window(NamedTuple):
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, step_start, has_table]] = execute(_NOW, {"step": step})
+        [[now, step_start]] = execute(_NOW, {"step": step})
         since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
         has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
         # The rows between `gap_start` and `gap_end` are not read.
         parameters = {**only, "step": step, "since": since, "until": "infinity", "gap_start": since, "gap_end": since}
-        return cls(range_, since, now, parameters, has_quarters, range_.seconds >= _HOUR and has_table)
+        return cls(range_, since, now, parameters, has_quarters, range_.seconds >= _HOUR)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
@@ -249,8 +249,7 @@ class _Window(NamedTuple):
 
 
 _NOW = f"""/* dhara:stats_now */
-SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN}),
-       to_regclass('dhara_summary') IS NOT NULL"""
+SELECT statement_timestamp(), date_bin(%(step)s, statement_timestamp(), {ORIGIN})"""
 _PERIOD = """({0} >= %(since)s AND {0} < %(gap_start)s::timestamptz
            OR {0} >= %(gap_end)s::timestamptz AND {0} < %(until)s::timestamptz)"""
 

@@ -159,7 +159,8 @@ WHERE backend <> ALL (%(aliases)s::text[]) GROUP BY 1, 2 ORDER BY 1, 2"""
 #: it. The hash makes the sample the same each time.
 _SHAPES = f"""/* dhara:compare_shapes */
 SELECT function, count(*), min(name), positional, keywords, follows, layout, text FROM (
-    SELECT function, {{name}} COLLATE "C" AS name, payload ->> 'ended' <> %(typed)s AS follows, {{layout}} AS layout,
+    SELECT function, {{name}} COLLATE "C" AS name, {{layout}} AS layout,
+           payload ? 'ended' AND NOT payload ? 'types' AS follows,  -- in table formats 3 to 6, typed calls have both
            CASE WHEN is_valid THEN jsonb_array_length(payload -> 'args') END AS positional,
            CASE WHEN is_valid THEN jsonb_path_query_array(payload -> 'kwargs', '$.keyvalue().key')::text END
                AS keywords,
@@ -233,7 +234,7 @@ class _Comparison:
     def _compare_calls(self) -> None:
         functions = list(self._tasks)
         groups = self._read(
-            _SHAPES, functions=functions, typed=payload.NEEDS_NEWER_WORKER,
+            _SHAPES, functions=functions,
             shapes=[self._shapes[function] for function in functions],
             values=[self._values[function] for function in functions],
             commands=[self._tasks[function].func in value_checks for function in functions],

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array, skip_scan
 from django_dhara.models.tasks import HAS_FAILED
 from django_dhara.states import MAIL_DEFERRED, REQUESTED
@@ -102,7 +101,6 @@ LEFT JOIN LATERAL (
     WHERE state = 'DEAD' AND (backend, function) = (own.backend, own.function) AND finished_at > {_SINCE}
     LIMIT 1) AS task ON true
 WHERE (SELECT ended_at FROM dhara_attempt ORDER BY id DESC OFFSET {MAX_RUNS} LIMIT 1) > {_SINCE}
-  AND {sql.has_index("dhara_task_failed")}
 """
 
 
@@ -200,7 +198,7 @@ class LastingFailures(NamedTuple):
 _LASTING = f"""/* dhara:stats_lasting */
 WITH RECURSIVE {skip_scan("failed", "dhara_task", "backend, function", HAS_FAILED, by_backend=True)}
 SELECT function, coalesce(error_class, ''), count(*), min(failures), bool_or(is_capped)
-FROM (SELECT * FROM failed WHERE {sql.has_index("dhara_task_failed")} LIMIT {MAX_FUNCTIONS}) AS failed
+FROM (SELECT * FROM failed LIMIT {MAX_FUNCTIONS}) AS failed
 CROSS JOIN LATERAL (
     SELECT *, count(*) OVER () = {MAX_TASKS} AS is_capped FROM (
         SELECT error_class, failures FROM (
@@ -217,7 +215,7 @@ GROUP BY function, error_class ORDER BY function, count(*) DESC, error_class
 
 
 _STARTS = f"""SELECT started_at FROM dhara_task
-    WHERE {HAS_FAILED} AND backend = %(backend)s AND function = %(function)s AND {sql.has_index("dhara_task_failed")}
+    WHERE {HAS_FAILED} AND backend = %(backend)s AND function = %(function)s
     ORDER BY failures {{}} LIMIT {MAX_TASKS}"""
 #: The oldest task usually has the most failures. If all have equally many, it is usually at the start of the index.
 _FAILING_FOR = f"""/* dhara:failing_for */

@@ -190,8 +190,7 @@ def _served_queue_problems(
 ) -> Iterator[HeldProblem]:
     """Yield the problems that affect a queue's held tasks. The queue must have at least one worker.
 
-    Each worker registers the limits that its code defines. Workers that run the first release of this package register
-    no limits, and never claim held tasks.
+    Each worker registers the limits that its code defines.
     """
     undeclared_limits = rules.limits_in_code(summary.backend).keys() - {
         limit.name for limit in summary.survey.limits if limit.is_live

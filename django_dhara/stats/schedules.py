@@ -127,7 +127,6 @@ _LAST_TASK_DIED_AT = f"""(
 _RECENTLY_MISSED = f"""(
     SELECT schedule_id, max(slot) AS slot FROM dhara_slot
     WHERE task_id = '{MISSED_TASK}' AND at > statement_timestamp() - interval '1 day'
-      AND {sql.has_index("dhara_slot_missed")}
     GROUP BY schedule_id)"""
 #: A later run makes up for a missed slot, unless the schedule catches up on several, so that each has its own work.
 _MISSED_AT = """CASE WHEN missed.slot IS NOT NULL AND (makes_up > 1 OR NOT EXISTS (

@@ -67,7 +67,7 @@ class Survey(NamedTuple):
 
 
 _IS_NEEDED = """/* dhara:has_dead_rows */
-SELECT has_table_privilege(to_regclass('dhara_survey'), 'SELECT')
+SELECT has_table_privilege('dhara_survey', 'SELECT')
        AND pg_stat_get_dead_tuples('dhara_task'::regclass) >= %(rows)s"""
 #: Without a live worker, the survey is not kept up, and would hide a backlog in a new lane.
 _READ = """/* dhara:read_survey */
@@ -78,7 +78,7 @@ WHERE statement_timestamp() BETWEEN stored_at AND stored_at + make_interval(secs
 
 
 def is_needed(execute: Execute) -> bool:
-    """Return whether the task table has many dead rows, and the table for surveys can be used."""
+    """Return whether the task table has many dead rows, and this role may read the surveys."""
     return bool(execute(_IS_NEEDED, {"rows": MIN_DEAD_ROWS})[0][0])
 
 

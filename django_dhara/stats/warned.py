@@ -46,7 +46,7 @@ FROM unnest(%(kinds)s::text[]) AS kind
 CROSS JOIN LATERAL (
     SELECT *, count(*) OVER () = {MAX_WARNINGS} AS is_capped FROM (
         SELECT task_id, claimed_at FROM dhara_log
-        WHERE {IS_WARNING} AND {WARNING_KIND} = kind AND {sql.has_index("dhara_log_warnings")}
+        WHERE {IS_WARNING} AND {WARNING_KIND} = kind
           AND claimed_at > statement_timestamp() - make_interval(secs => %(seconds)s)
         ORDER BY claimed_at DESC LIMIT {MAX_WARNINGS}) AS newest) AS warning
 CROSS JOIN LATERAL (

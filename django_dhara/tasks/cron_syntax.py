@@ -1,8 +1,7 @@
 """Parses cron expressions ("lines"), including common variants, and warns about commonly misunderstood ones.
 
-A schedule stores only the syntax that `schedule_times.validate_cron_line` accepts, so that workers of the previous
-release can run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was
-written.
+A schedule stores only the syntax that `schedule_times.validate_cron_line` accepts. Other forms, such as `22-6`, are
+rewritten here. A line that needs no rewriting is stored as it was written.
 """
 
 from __future__ import annotations

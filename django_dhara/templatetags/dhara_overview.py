@@ -44,22 +44,3 @@ def dhara_row_picker(context: Any, field: Any) -> dict[str, Any]:
     from django_dhara.admin import objects
 
     return objects.picker_context(context.request, context["dhara_site"], field)
-
-
-# These two remain for projects that have copied an earlier version of app_index.html.
-
-
-@register.filter
-def in_order(models: Any) -> list[Any]:
-    """Sort the app's models in a fixed, language-independent order. Omit the overview."""
-    from django_dhara.admin import entries
-
-    return entries.in_order(model for model in models if model["object_name"] != "Overview")
-
-
-@register.simple_tag(takes_context=True)
-def in_its_database(context: Any) -> str:
-    """Return the query string that preserves the selected database in a link."""
-    from django_dhara.admin import databases, navigation
-
-    return navigation.database_query(databases.selected_alias(context["request"]))

@@ -26,6 +26,7 @@ from tests.support.api import Api, a_secret
 from tests.support.api_calls import in_a_thread
 from tests.support.breakers import CRM, HOOKS, a_recovering_key, an_open_key, push_order, send_in_order, send_webhook
 from tests.support.limits import end, here, taken
+from tests.support.privileges import without_privileges
 from tests.support.rows import WORKER, ago, ahead, an_attempt
 
 pytestmark = pytest.mark.django_db
@@ -151,12 +152,12 @@ def test_the_metrics_describe_the_key_that_opened_first():
     assert [found["dhara_limit_keys", name, "open"] for name in ("webhooks", "crm-api")] == [2, 0]
 
 
-def test_pages_work_without_the_table_of_breakers(admin_client):
+def test_pages_work_without_privileges_on_the_table_of_breakers(admin_client):
     held = push_order.enqueue()
-    here("DROP TABLE dhara_breaker", {})
-    for url in (LIST, page_of(CRM.name), page_of(HOOKS.name), admin.LIST, admin.page_of(row(held))):
-        assert admin_client.get(url).status_code == 200
-    assert (held.waits_for(), limits.try_now(CRM)) == ("waiting for its turn or a free worker", False)
+    with without_privileges("dhara_breaker"):
+        for url in (LIST, page_of(CRM.name), page_of(HOOKS.name), admin.LIST, admin.page_of(row(held))):
+            assert admin_client.get(url).status_code == 200
+        assert held.waits_for() == "waiting for its turn or a free worker"
 
 
 def test_the_pages_of_other_limits_do_not_read_the_table_of_breakers(admin_client):

@@ -391,7 +391,7 @@ def test_a_copy_of_a_copy_resolves_both_but_a_subtask_resolves_nothing():
 
 
 @pytest.mark.parametrize("state", [State.COMPLETED, State.CANCELED])
-def test_a_copy_that_an_older_worker_has_completed_resolves_its_original_when_it_is_deleted(state):
+def test_a_completed_copy_that_has_left_no_mark_resolves_its_original_when_it_is_deleted(state):
     copy = copy_of(dead := a_task(State.DEAD))
     Task.objects.filter(pk=copy.pk).update(state=state, finished_at=ago(0))
     change("delete", [copy.pk], database="default")

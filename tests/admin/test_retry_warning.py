@@ -123,7 +123,7 @@ def test_a_handler_counts_from_the_death_of_the_task_until_it_is_canceled(suppor
     assert found(charged) == []
 
 
-def test_a_handler_that_the_previous_version_has_released_is_found(refunded):
+def test_a_handler_that_was_released_in_table_format_2_is_found(refunded):
     Task.objects.update(metadata=None)
     assert found(refunded[0]) == [refunded[1].id]
 

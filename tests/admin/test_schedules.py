@@ -1,5 +1,6 @@
 """The admin's pages of schedules: what they tell, who may change what, and what it costs."""
 
+import json
 import re
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -184,7 +185,7 @@ def test_arguments_are_redacted(client, settings):
 
 
 def redact(function, payload):
-    return {"args": ["…"] if "secret" in str(payload["args"]) else payload["args"], "kwargs": {}}
+    return json.loads(re.sub(r"secret[^\"]*", "…", json.dumps(payload)))
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -273,7 +274,8 @@ def test_actions_of_the_list_change_what_is_selected(client):
 
 
 def a_form(**fields):
-    values = {"name": "mine", "function": add.module_path, "args": "[1]", "kwargs": '{"b": 3}', "cron": "0 3 * * *"}
+    values = {"name": "mine", "function": add.module_path, "cron": "0 3 * * *"}
+    values |= {"arguments_of": add.module_path, "argument-a": "1", "argument-b": "3"}
     values |= {"overlap": "skip", "missed": "1", "jitter": "0", "interval_1": "minutes"}
     return {**values, **fields}
 
@@ -304,7 +306,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
     client.post(ADD, a_form())
     made = schedules.get("mine")
     Schedule.objects.update(next_slot=ago(100), due_at=ago(100))
-    client.post(page_of(made, "edit"), a_form(name="yours", args="[2]", revision=made.revision))
+    client.post(page_of(made, "edit"), a_form(name="yours", revision=made.revision) | {"argument-a": "2"})
     assert schedules.get("yours").next_slot < datetime.now(UTC)
 
 
@@ -313,12 +315,6 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
     [
         ({"name": ""}, "name", "required"),
         ({"function": "os.system"}, "function", "not one of the available"),
-        ({"args": "[1"}, "args", "Not valid JSON"),
-        ({"args": "{}"}, "args", "Enter a list"),
-        ({"args": "[" * 100_000}, "args", ""),
-        ({"kwargs": "[]"}, "kwargs", "Enter an object"),
-        ({"kwargs": '{"c": 1}'}, "args", "unexpected keyword"),
-        ({"args": "[1, 2, 3]", "kwargs": ""}, "args", "too many positional"),
         ({"cron": "0 25 * * *"}, "cron", "is not a cron line"),
         ({"cron": "0 0 30 2 *"}, "cron", "bad day-of-month"),
         ({"cron": ""}, "cron", "either a cron expression or an interval"),
@@ -394,22 +390,26 @@ def test_only_schedules_of_the_admin_are_edited(client):
 
 
 def test_the_form_does_not_show_hidden_arguments_and_keeps_them(client, settings):
-    client.post(ADD, a_form(args='["secret-4711"]', kwargs=""))
+    client.post(ADD, with_fields(add, a='"secret-4711"'))
     made = schedules.get("mine")
     settings.DHARA = {"REDACT": "tests.admin.test_schedules.redact"}
     assert "secret-4711" not in client.get(page_of(made, "edit")).content.decode()
-    empty = a_form(args="", kwargs="", revision=made.revision)
-    client.post(page_of(made, "edit"), {**empty, "cron": "0 4 * * *"})
+    shown_value = client.get(page_of(made, "edit")).context["form"].arguments["a"].value()
+    client.post(
+        page_of(made, "edit"), with_fields(add, a=shown_value) | {"revision": made.revision, "cron": "0 4 * * *"}
+    )
     changed = schedules.get("mine")
-    assert (changed.cron, changed.payload["args"]) == ("0 4 * * *", ["secret-4711"])
-    other = {**empty, "function": count.module_path, "revision": changed.revision}
-    assert "missing a required argument" in client.post(page_of(made, "edit"), other).context["form"].errors["args"][0]
+    assert (changed.cron, changed.payload) == ("0 4 * * *", made.payload)
+    assert "secret-4711" in str(changed.payload)
+    other = with_fields(count) | {"revision": changed.revision}
+    assert "This field is required" in shown(client.post(page_of(made, "edit"), other))
 
 
 def with_fields(task, **arguments):
     """The form as a browser sends it, with one field for each parameter."""
     fields = {f"argument-{name}": text for name, text in arguments.items()}
-    return a_form(function=task.module_path, arguments_of=task.module_path, args="", kwargs="", **fields)
+    blank = {"argument-a": "", "argument-b": ""}
+    return a_form(function=task.module_path, arguments_of=task.module_path, **blank | fields)
 
 
 @pytest.mark.parametrize("is_hidden", [False, True])

@@ -346,7 +346,6 @@ def fragment(client, task):
         ({"problem": "not running here"}, "no longer running this task"),
         ({"problem": "<b>else"}, "<b>else"),
         ("this worker does not know", "this worker does not know"),
-        ({"MainThread 1": "line of the loop", "dhara-run 2": "line of the task"}, "line of the task"),
         (None, "None"),
         ([], "[]"),
     ],

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from django.core import mail
 from django.core.management import CommandError, call_command
-from django.db import connection, connections
+from django.db import connections
 from django.db.models import F
 from django.db.models.functions import Now
 from django.test import override_settings
@@ -337,14 +337,6 @@ def test_each_database_is_watched_separately(frozen_clock, webhook, second_datab
 def test_without_a_channel_nothing_is_queried(settings):
     settings.DHARA = {}
     Alerter("default").tick(lambda *args: pytest.fail("a statement was run"))
-
-
-def test_a_worker_says_to_migrate_if_the_tables_are_missing(caplog):
-    connection.ensure_connection()
-    with connection.connection.transaction(force_rollback=True):
-        connection.connection.execute("DROP TABLE dhara_alert_state")
-        Alerter("default").tick(lambda *args: connection.connection.execute(*args).fetchall())
-    assert "run `manage.py migrate`" in caplog.text
 
 
 def test_a_url_may_have_credentials_and_any_characters(webhook):

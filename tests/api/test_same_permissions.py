@@ -49,7 +49,10 @@ FORMS = {
     "try_breaker": ("limit/default:crm-api/try_now/", {}),
     "pause_function": ("limit/pause/", {"function": f"default:{NEW['type']}"}),
     "resume_function": ("limit/resume/", {"function": "default:tests.app.limited.render"}),
-    "set_schedule": ("schedule/add/", {**SCHEDULE, "function": NEW["type"], "args": "[1]"}),
+    "set_schedule": (
+        "schedule/add/",
+        {**SCHEDULE, "function": NEW["type"], "arguments_of": NEW["type"], "argument-a": "1"},
+    ),
     "remove_schedule": ("schedule/{report}/remove/", {}),
     "pause_schedule": ("schedule/{report}/pause/", {}),
     "resume_schedule": ("schedule/{paused}/resume/", {}),

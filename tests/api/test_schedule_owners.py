@@ -53,7 +53,7 @@ def test_the_scope_enqueue_changes_schedules_of_the_api_until_the_program_sets_t
     problem(put(sender, every=60), 403, "name")
 
 
-def test_a_schedule_that_the_previous_release_wrote_stays_changeable(sender):
+def test_a_schedule_of_table_format_2_stays_changeable(sender):
     Schedule.objects.create(
         backend="default", name="report", source="PROGRAM", function=ADD, payload={}, every_seconds=9
     )

@@ -225,8 +225,6 @@ def test_data_that_no_code_could_run_does_not_stop_a_deploy(settings):
     call_command("check", databases=["default"], stdout=output, stderr=output)
     for text in "W030) No worker can run 1 task", "W030) No worker can run 1 schedule", "is not of the form":
         assert text in output.getvalue()
-    settings.SILENCED_SYSTEM_CHECKS = ["dhara.E027"]
-    assert len(check()) == 1
     a_task(payload={"args": [], "kwargs": {}})
     with pytest.raises(SystemCheckError, match=r"E025\) This code cannot run 1 task"):
         call_command("check", databases=["default"])

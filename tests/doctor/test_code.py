@@ -3,7 +3,7 @@
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from django_dhara.models import Task
 from django_dhara.tasks import registry
@@ -27,7 +27,7 @@ def test_lists_each_function_and_fails(commits, monkeypatch):
     for _ in range(9):
         a_task(function="tests.app.typed.aecho", payload=stored.payload)
     output = StringIO()
-    with pytest.raises(SystemExit, match="2"):
+    with pytest.raises(CommandError, match="exit code 2"):
         call_command("dhara_doctor", stdout=output)
     text = output.getvalue()
     assert (
@@ -44,6 +44,6 @@ def test_reports_a_module_that_cannot_be_imported(commits, monkeypatch):
     monkeypatch.setattr(registry.discovery, "import_modules", lambda: 1 / 0)
     monkeypatch.setattr(registry, "_discovered", False)
     monkeypatch.setattr(registry, "_import_error", "")
-    with pytest.raises(SystemExit, match="2"):
+    with pytest.raises(CommandError, match="exit code 2"):
         call_command("dhara_doctor", stdout=(output := StringIO()))
     assert "ERROR dhara.D125" in output.getvalue()

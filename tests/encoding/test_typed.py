@@ -167,7 +167,6 @@ def test_the_stored_format_does_not_change():
     """Rows with these notes exist, so every later version has to read them."""
     text = """{"args": [[{"price": "2", "sizes": ["L"]}, {"7": "2026-05-01T09:00:00+02:00"}, [1, "AA=="]]],
         "kwargs": {},
-        "ended": "This task has typed arguments, which need a newer django_dhara.",
         "types": {"kwargs": {}, "args": [["list",
             ["dataclass", "|Line", {"price": "decimal", "sizes": ["frozenset", ["enum", "Parcel.Size", null]]}],
             ["dict", ["datetime", "Europe/Berlin"], ["json", null]], ["tuple", null, "bytes"]]]}}"""
@@ -378,7 +377,7 @@ def test_a_new_required_field_is_reported():
 )
 def test_a_row_cannot_name_anything_that_the_annotation_does_not_mention(note):
     types = {"args": [note], "kwargs": {}}
-    text = json.dumps({"args": ["2026-01-01"], "kwargs": {}, "types": types, "ended": payload.NEEDS_NEWER_WORKER})
+    text = json.dumps({"args": ["2026-01-01"], "kwargs": {}, "types": types})
     with pytest.raises(PayloadError, match="does not fit the parameter 'value'"):
         receive(text, Parcel)
     assert "this" not in sys.modules

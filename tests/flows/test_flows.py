@@ -389,7 +389,7 @@ def test_a_flow_is_canceled_revived_and_deleted_as_a_whole():
     with pytest.raises(ValueError, match="cancel it first"):
         last.flow.delete()
     assert (first.flow.cancel(), run_all(queues=["default"])) == (3, [])
-    with pytest.raises(IntegrityError), transaction.atomic():  # as the first release would revive it
+    with pytest.raises(IntegrityError), transaction.atomic():  # it still waits for another task
         Task.objects.filter(id=last.id).update(state="PENDING", finished_at=None)
     assert last.flow.revive() == 3
     assert [each.return_value for each in run_all(queues=["default"])] == [1, 1, 2]

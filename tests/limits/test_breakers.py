@@ -81,7 +81,7 @@ def test_an_unnamed_breaker_does_not_collide_with_a_limit():
     ]
 
 
-def test_other_limits_are_stored_as_in_the_previous_release():
+def test_other_limits_match_their_rows_of_table_format_5():
     stored = {"number": 2, "seconds": None, "burst": None, "fifo": False, "per": ""}
     assert json.dumps(rules.make_rule(Limit(2)).as_json()) == json.dumps(stored)
 

@@ -132,7 +132,7 @@ def test_tasks_that_cannot_start_do_not_occupy_slots(frozen_clock):
     assert arguments(taken(left_out=[preview.module_path])) == [["free"]] * 2
 
 
-def test_a_task_that_an_old_worker_made_pending_has_a_slot_until_it_is_held_again():
+def test_a_task_that_was_left_pending_has_a_slot_until_it_is_held_again():
     stray, _ = enqueue_many([sync.bind(1)] * 2)
     Task.objects.filter(id=stray.id).update(state="PENDING")
     assert taken() == []

@@ -107,7 +107,7 @@ def test_slots_that_another_worker_took_are_counted_without_a_scan():
     assert [len(taken(taker=other)), len(taken(taker=one))] == [1, 0]
 
 
-def test_slots_that_the_previous_release_took_are_counted():
+def test_slots_that_the_row_does_not_list_are_counted():
     claimer = a_claimer()
     enqueue_many([render.bind()] * 3)
     end(taken(1, taker=claimer))

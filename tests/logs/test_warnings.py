@@ -143,12 +143,6 @@ def test_only_recent_warnings_need_attention():
         assert [item.kind for item in stats.overview("default", None, stats.RANGES[name]).attention] == expected
 
 
-def test_the_overview_skips_them_until_their_index_exists():
-    a_warning(a_task())
-    sql.on("default")("DROP INDEX dhara_log_warnings", {})
-    assert warned.count_recently_warned("default", None, 60) == []
-
-
 def hide_tasks(function, text):
     return text.replace("Task", "***")
 

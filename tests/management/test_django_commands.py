@@ -18,11 +18,10 @@ def test_a_command_that_succeeds_returns_to_its_caller(transactional_db):
     call_command("dhara_health", stdout=StringIO())
 
 
-@pytest.mark.parametrize("caught", [CommandError, SystemExit])
-def test_the_failure_of_a_command_can_be_caught(caught, tmp_path):
-    with pytest.raises(caught, match="dhara_health failed with exit code 1") as failure:
+def test_the_failure_of_a_command_can_be_caught(tmp_path):
+    with pytest.raises(CommandError, match="dhara_health failed with exit code 1") as failure:
         call_command("dhara_health", heartbeat_file=tmp_path / "missing", stdout=StringIO())
-    assert failure.value.code == failure.value.returncode == 1
+    assert failure.value.returncode == 1
 
 
 def test_no_command_exits_by_itself():

@@ -630,7 +630,6 @@ def test_the_result_of_another_task_is_kept_or_replaced():
     kept, replaced = (pay.enqueue(upstream.as_argument(), "EUD") for _ in range(2))
     run_all(raise_errors=False)
     revive(kept, arguments={"currency": "EUR"})
-    assert "ended" in Task.objects.get(pk=kept.id).payload  # an older worker would not convert the result
     assert value_of(kept) == "Decimal('9.90') "
     with pytest.raises(ArgumentsError, match="cannot make a task wait"):
         revive(replaced, arguments={"amount": upstream.as_argument()})

@@ -42,7 +42,7 @@ def test_a_function_that_constantly_reports_progress_is_still_notified(crew, dat
 @pytest.mark.versions
 def test_a_function_is_not_stopped_in_the_middle_of_a_message():
     here, there = Pipe()
-    child, run, heard = Child(there), a_run(), []
+    child, run, heard = Child(there, gate=-1), a_run(), []
     child._current = run
 
     def listen():

@@ -128,7 +128,7 @@ def test_a_killed_worker_is_late_then_lost_then_pruned(crew, database):
     until(lambda: [row.status for row in fleet.workers("default")] == [Status.ALIVE])
 
 
-# The previous version's tables, which have no memory column
+# Memory
 
 
 @pytest.fixture

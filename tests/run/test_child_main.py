@@ -39,7 +39,7 @@ def pipe():
 
 @pytest.fixture
 def child(pipe):
-    return Child(pipe[1])
+    return Child(pipe[1], gate=-1)
 
 
 def call_coroutine(child):

@@ -1,8 +1,5 @@
 """Cron lines and time zones as people write them: what is stored, what is refused, and what gets a warning."""
 
-import json
-import subprocess
-import sys
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import islice, product
 
@@ -13,7 +10,6 @@ from django_dhara import cron
 from django_dhara.errors import ScheduleError
 from django_dhara.tasks.cron_syntax import MAX_LINE_LENGTH
 from django_dhara.tasks.recurrence import Recurrence
-from tests.upgrades.versions import NoHistory, files_of
 
 pytestmark = pytest.mark.oldest
 
@@ -160,36 +156,3 @@ def test_warns_about_what_a_misleading_line_means(line, meaning, remedy):
 )
 def test_an_ordinary_line_has_no_warning(line):
     assert cron(line).warnings() == []
-
-
-#: Reads schedules from stdin with the package in the current directory, and prints their next slots.
-READ_SLOTS = """
-import json, os, sys
-from datetime import datetime
-from itertools import islice
-from django.conf import settings
-settings.configure(TIME_ZONE=sys.argv[2])
-from django_dhara import recurrence
-assert recurrence.__file__.startswith(os.getcwd()), recurrence.__file__
-stored = [recurrence.cron(line, tz=tz) for line, tz in json.load(sys.stdin)]
-now = datetime.fromisoformat(sys.argv[1])
-print(json.dumps([[each.line, each.tz, *map(str, islice(each.upcoming(now), 60))] for each in stored]))
-"""
-
-
-@pytest.mark.thorough
-def test_a_release_that_reads_only_plain_syntax_finds_the_same_slots(tmp_path, settings):
-    try:
-        files_of("dc27481", tmp_path)
-    except NoHistory as error:
-        pytest.skip(str(error))
-    made = [cron(line) for line in (*UNCHANGED, *(written for written, _, _ in REWRITTEN))]
-    made += [cron("30 2 * * *", tz=written) for written, _ in ZONES]
-    made += [cron(f"0 3 13 * {first}-{last}/2") for first, last in product(range(8), range(8))]
-    answer = subprocess.check_output(
-        [sys.executable, "-c", READ_SLOTS, NOW.isoformat(), settings.TIME_ZONE],
-        input=json.dumps([[each.line, each.tz] for each in made]),
-        cwd=tmp_path,
-        text=True,
-    )
-    assert json.loads(answer) == [[each.line, each.tz, *map(str, islice(each.upcoming(NOW), 60))] for each in made]

@@ -474,5 +474,3 @@ def test_each_schedule_logs_its_gap_and_a_skipped_slot_does_not_make_up_for_it(d
     run(at + 1.5 * HOUR)
     assert (len(run(at + 2 * HOUR)), missed_levels()) == (0, ["warning"])
     assert caplog.text.count("no worker started them in time") == 2
-    sql.on("default")("DROP INDEX dhara_slot_missed", {})
-    assert missed_levels() == []

@@ -141,7 +141,7 @@ def test_a_slot_is_skipped_while_any_of_the_last_tasks_has_not_ended(db, unfinis
     make_due()
     [started] = take(tick.next_due_time(here, "default")[0])
     ids = [started.id, schedules.run_now("hourly"), schedules.run_now("hourly")]
-    assert schedules.get("hourly").last_task_id == started.id, "workers of the previous release look only at this"
+    assert schedules.get("hourly").last_task_id == started.id
     last = ids.pop(unfinished)
     cancel(ids)
     at = schedules.get("hourly").next_slot
@@ -210,7 +210,7 @@ def test_a_schedule_that_could_not_start_is_tried_again_when_it_is_corrected(db)
     assert len(take(tick.next_due_time(here, "default")[0])) == 1
 
 
-def test_the_previous_release_can_read_the_options_of_a_schedule_that_expires(db, admin_client):
+def test_a_schedule_stores_and_shows_when_its_tasks_expire(db, admin_client):
     schedule = hourly(add.using(expires=5 * MINUTE, metadata={"a": 1}).bind(1))
     assert set(schedule.options) == {"metadata"}
     assert define.decode_task_options(schedule.options) == {"expires": 300.0, "metadata": {"a": 1}}

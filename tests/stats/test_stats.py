@@ -21,6 +21,7 @@ from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, per
 from django_dhara.stats import current as present
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.polling import TIMEOUT
+from tests.support.privileges import without_privileges
 from tests.support.rows import a_task, ago, ahead
 from tests.support.sessions import wait
 
@@ -575,10 +576,10 @@ def test_current_failures_are_listed_first_and_recovered_functions_are_notices(d
     )
 
 
-def test_turns_are_pruned_after_a_day_if_their_table_exists(db):
+def test_turns_are_pruned_after_a_day_if_the_role_may_delete_them(db):
     execute = sql.on("default")
     HeartbeatTurn.objects.create(id=1, requested_at=ago(25 * 3600))
     HeartbeatTurn.objects.create(id=2, requested_at=ago(23 * 3600))
+    with without_privileges("dhara_heartbeat"):
+        assert pruner.prune_records(execute) == 0
     assert (pruner.prune_records(execute), HeartbeatTurn.objects.get().id) == (1, 2)
-    execute("DROP TABLE dhara_heartbeat", {})
-    assert pruner.prune_records(execute) == 0

@@ -4,7 +4,6 @@ from datetime import timedelta
 from itertools import pairwise
 
 import pytest
-from django.db import connection
 from django.db.models import F
 
 from django_dhara import stats
@@ -82,14 +81,6 @@ def test_a_summary_of_two_hours_replaces_those_of_its_quarters():
 def test_without_statistics_next_to_nothing_is_stored():
     summarize_all()
     assert Summary.objects.count() <= 1
-
-
-@pytest.mark.usefixtures("_week")
-def test_the_table_may_be_missing():
-    expected = read("7d")
-    with connection.cursor() as cursor:
-        cursor.execute("DROP TABLE dhara_summary")
-    assert (read("7d"), summarize(sql.on("default"))) == (expected, 0)
 
 
 @pytest.mark.usefixtures("_week")

@@ -19,7 +19,7 @@ from django_dhara.models import ReaperContact, Survey, Task, Worker
 from django_dhara.states import State
 from django_dhara.stats import current, survey
 from django_dhara.worker.runs import Demand
-from tests.support.plans import run
+from tests.support.privileges import without_privileges
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead, fresh
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgresql]
@@ -97,14 +97,19 @@ def test_the_next_scan_finds_a_new_lane_and_keeps_an_empty_one():
         lambda patch: Worker.objects.update(stopped_at=ago(0)),
         lambda patch: survey.store(execute, survey.scan(execute, None)[0], 0),
         lambda patch: patch.setattr(survey, "MIN_DEAD_ROWS", 10**12),
-        lambda patch: run("ALTER TABLE dhara_survey RENAME TO gone"),
     ],
-    ids=["outdated", "clock set back", "silent workers", "no workers", "quick scan", "vacuumed", "old tables"],
+    ids=["outdated", "clock set back", "silent workers", "no workers", "quick scan", "vacuumed"],
 )
 def test_a_survey_is_not_used_once_it_is_unneeded_or_unreliable(monkeypatch, end):
     assert make_survey()
     end(monkeypatch)
     assert survey.read(execute) is None
+
+
+def test_a_survey_is_not_used_without_privileges_on_its_table():
+    assert make_survey()
+    with without_privileges("dhara_survey"):
+        assert survey.read(execute) is None
 
 
 @pytest.fixture

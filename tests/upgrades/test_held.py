@@ -1,4 +1,4 @@
-"""Held tasks during an upgrade: with workers of the first release, on its tables, and when reversing migrations."""
+"""Tasks during an upgrade: on the tables of each format, and when reversing migrations."""
 
 import pytest
 from django.core.management import CommandError
@@ -7,7 +7,7 @@ from django_dhara import cancel, enqueue_many, revive
 from django_dhara.testing import enqueued, run_all
 from tests.app.limited import render
 from tests.app.steps import echo
-from tests.app.tasks import add, count
+from tests.app.tasks import add
 from tests.support.polling import TIMEOUT, for_as_long_as, until
 from tests.support.upgrades import migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
@@ -20,20 +20,6 @@ BEFORE_HELD = [("dhara", "0008_unique_keys")]
 @pytest.fixture
 def release():
     return versions.FIRST
-
-
-def test_an_old_worker_skips_held_tasks_and_a_new_one_runs_them(crews, database, make_tables, connection):
-    make_tables("present")
-    first = add.enqueue(1)
-    after, limited = count.using(after=first).enqueue("after"), render.enqueue("limited")
-    old = crews["previous"].start()
-    assert first.wait(TIMEOUT) == 3
-    assert add.using(priority=-1).enqueue(2).wait(TIMEOUT) == 4  # so the worker has skipped the held tasks
-    assert database.rows("SELECT state, lease FROM dhara_task WHERE finished_at IS NULL") == [("HELD", 0)] * 2
-    crews["present"].start()
-    assert (after.wait(TIMEOUT), limited.wait(TIMEOUT)) == (None, "limited")
-    assert (database.effects("after"), old.stop()) == (1, 0)
-    assert "Traceback" not in old.log
 
 
 def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, database, make_tables, connection, tmp_path):
@@ -55,7 +41,9 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
 
 
 @pytest.mark.parametrize(
-    "release", [versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH, versions.FIFTH], ids=list("12345")
+    "release",
+    [versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH, versions.FIFTH, versions.SIXTH],
+    ids=list("123456"),
 )
 def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection):
     make_tables("previous")

@@ -238,12 +238,6 @@ def test_our_rewritten_migrations_keep_their_released_digests(garden, database, 
     garden.run(*["--allow-newer"] * (count < len(after)), **old)
 
 
-def test_the_release_of_format_3_accepts_the_squashed_migration_of_plain_migrate(garden, checkout):
-    garden.run("migrate")
-    garden.run("migrate", "dhara", "0022")  # later migrations would need --allow-newer
-    garden.run("--check", PYTHONPATH=f"{garden.folder}{os.pathsep}{checkout(versions.THIRD)}")
-
-
 def test_accepting_an_unchanged_migration_reports_nothing_to_accept(planted):
     assert "nothing to accept" in planted.run("--accept", "garden.0001_initial")
     line = only_line(planted.run("--accept", "garden.0009_typo", code=1))

@@ -5,14 +5,12 @@ Validation is delegated to `cron()`, `every()`, `bind()` and `schedules.set()`, 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from functools import cache
 from typing import Any
 from zoneinfo import available_timezones
 
 from django import forms
-from django.core.exceptions import ValidationError
 from django.forms.widgets import Script
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
@@ -23,21 +21,16 @@ from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
-from django_dhara.admin.run_pages.inputs import parse_json
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
-from django_dhara.commands.definition import check_input
 from django_dhara.conf.shards import all_shards
-from django_dhara.encoding import payload
-from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.tasks import Call, registry
-from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.recurrence import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import is_sharded
@@ -91,25 +84,6 @@ class IntervalField(forms.MultiValueField):
         return super().clean(value) if value and value[0] else None
 
 
-class JSONTextField(forms.CharField):
-    """A field for a JSON value of a given type. Blank input is treated as an empty value of that type."""
-
-    def __init__(self, kind: type, **options: Any) -> None:
-        self.kind = kind
-        super().__init__(required=False, strip=True, **options)
-
-    def clean(self, value: Any) -> Any:
-        text = super().clean(value)
-        parsed_value = parse_json(text) if text else self.kind()
-        if not isinstance(parsed_value, self.kind):
-            raise ValidationError(
-                _('Enter a list, such as [7, "de"].')
-                if self.kind is list
-                else _('Enter an object, such as {"language": "de"}.')
-            )
-        return parsed_value
-
-
 class ScheduleForm(TaskOptionsForm):
     """The form for a schedule that is managed in the admin.
 
@@ -121,10 +95,6 @@ class ScheduleForm(TaskOptionsForm):
     function = forms.ChoiceField(label=gettext_lazy("Function"))
     #: The function whose parameters the page shows. It differs from `function` right after the user chooses another.
     arguments_of = forms.CharField(widget=forms.HiddenInput, required=False)
-    #: A request without `arguments_of` comes from a program that was written for an earlier release. It sends the
-    #: arguments as JSON in these two fields.
-    args = JSONTextField(list, widget=forms.HiddenInput)
-    kwargs = JSONTextField(dict, widget=forms.HiddenInput)
     cron = forms.CharField(
         label=gettext_lazy("Cron expression"),
         required=False,
@@ -230,14 +200,6 @@ class ScheduleForm(TaskOptionsForm):
         except PayloadError:  # another program has written the row, so the user enters the arguments again
             return None
 
-    @cached_property
-    def hides_arguments(self) -> bool:
-        """Whether DHARA["REDACT"] hides any part of the schedule's arguments."""
-        if self.row is None:
-            return False
-        shown, stored = schedule_data.arguments(self.row), payload.without_types(self.row.payload)
-        return shown.is_hidden or (shown.is_redacted and json.loads(shown.text) != stored)
-
     @property
     def zones(self) -> list[str]:
         return _time_zone_names()
@@ -309,8 +271,6 @@ class ScheduleForm(TaskOptionsForm):
 
     def _build_call(self, task: Any) -> Call | None:
         arguments: Any = self.arguments
-        if "arguments_of" not in self.data:
-            return self._build_call_from_json(task, arguments.stored)
         if arguments.is_bound:
             call: Call | None = arguments.bind(task)
             return call
@@ -318,18 +278,6 @@ class ScheduleForm(TaskOptionsForm):
             self.add_error("function", _("Enter the arguments of this function, and save again."))
             return None
         return ArgumentsForm(task, {}).bind(task)
-
-    def _build_call_from_json(self, task: Any, stored: StoredCall | None) -> Call | None:
-        args, kwargs = self.cleaned_data.get("args"), self.cleaned_data.get("kwargs")
-        if args is None or kwargs is None:
-            return None
-        if stored and self.hides_arguments and not (args or kwargs):
-            encoded = payload.read(compact(self.row.payload))
-            args, kwargs = restore_call_if_possible(task, encoded.args, encoded.kwargs, encoded.types)
-        with self._report_errors_on("args" if args or not kwargs else "kwargs"):
-            bind_arguments(task, tuple(args), kwargs)
-            check_input(Call(task, tuple(args), kwargs))
-        return Call(task, tuple(args), kwargs)
 
     def _build_recurrence(self) -> None:
         """Build the recurrence and store it in `self.when`.

@@ -214,7 +214,7 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     if data.origin:
         url = "" if ("schedule" if task.slot else "event") in data.forbidden else data.origin.address
         yield data.origin.label, links.link_or_text(url, data.origin.shown)
-    parent_label = _("Triggered by") if task.ended else _("Enqueued by")
+    parent_label = _("Triggered by") if task.is_follower else _("Enqueued by")
     if data.parent:
         yield parent_label, _task_link(data, data.parent.pk, data.parent.function)
     elif task.parent_id:

@@ -136,11 +136,6 @@ def _parse_stack_response(command: Any, function: str) -> Stack:
             return Stack(command.pk, command.created_at, waits=False, where=visible(location), pieces=frames)
         case {"problem": str(problem)}:
             return Stack(command.pk, command.created_at, waits=False, problem=_describe_problem(problem))
-        case dict(threads):  # older workers respond with the stacks of all threads
-            text = "\n".join(f"{name}:\n{stack}" for name, stack in threads.items())
-            location = _("all threads of its worker")
-            frames = tuple(tracebacks.split_traceback(text, function))
-            return Stack(command.pk, command.created_at, waits=False, where=location, pieces=frames)
     return Stack(command.pk, command.created_at, waits=False, problem=first_line(str(command.answer)))
 
 
@@ -157,7 +152,4 @@ def _describe_problem(problem: str) -> str:
 
 
 def _no_response_message() -> str:
-    return _(
-        "The worker has not responded. It may have died or lost its database connection, or it may be running a "
-        "version without this feature."
-    )
+    return _("The worker has not responded. It may have died or lost its database connection.")

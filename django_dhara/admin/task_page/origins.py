@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib.admin.utils import quote
+from django.db.models import Q
 from django.db.models.fields.json import KeyTextTransform, KeyTransform
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -16,12 +17,15 @@ from django_dhara.admin import links
 from django_dhara.admin.queue_pages.queue_data import make_key as topic_key
 from django_dhara.admin.schedule_pages.schedule_data import make_key as schedule_key
 from django_dhara.admin.text import exact_time, format_name
-from django_dhara.encoding.payload import NEEDS_NEWER_WORKER, SLOT_KEY
+from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.models import Event, Schedule
 from django_dhara.schedules.slots import parse_slot
 
-#: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
-ANNOTATIONS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
+#: The annotations that `find_origin()` needs on a task. In table formats 3 to 6, typed calls have "ended" too.
+ANNOTATIONS = {
+    "slot": KeyTransform(SLOT_KEY, "metadata"),
+    "is_follower": Q(payload__has_key="ended") & ~Q(payload__has_key="types"),
+}
 #: The maximum expected difference between the timestamp in a task's id and the timestamp in the id of the event that
 #: created the task. An event's id is generated shortly after the ids of its tasks.
 MAX_PUBLISH_DELAY = timedelta(seconds=5)
@@ -40,8 +44,7 @@ def find_origin(alias: str, task: Any, site: str) -> Origin | None:
     """Return the schedule or event that created a task, or None if a cheap query cannot find one."""
     if task.slot:
         return _schedule_origin(alias, task, site)
-    is_follower = task.ended not in (None, NEEDS_NEWER_WORKER)
-    return None if is_follower or task.pk.version != 7 else _event_origin(alias, task, site)
+    return None if task.is_follower or task.pk.version != 7 else _event_origin(alias, task, site)
 
 
 def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:

@@ -232,7 +232,7 @@ def _free_finished_task_lock(task_result: TaskResult, **signal_kwargs: Any) -> N
             return
         if needs_lock:
             args, kwargs = _arguments.decode_from_result(task_result)
-        else:  # a step from an earlier release has no lock if its key needs a result, so the placeholder has to stay
+        else:  # in table format 3, a step has no lock if its key needs a result, so the placeholder has to stay
             args, kwargs = _arguments.decode(task_result.args, task_result.kwargs, metadata)
         lock = _tenants.call_in_schema_of(task, metadata, lambda: lock_class(task, args, kwargs))
         lock.free_if_abandoned(task_result)

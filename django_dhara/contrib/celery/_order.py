@@ -1,6 +1,6 @@
 """Preserves two things that PostgreSQL's `jsonb` loses: the order of dict keys, and the type of large floats.
 
-The stored value stays plain JSON, so that searches, limits and older workers can read it. The lost information is kept
+The stored value stays plain JSON, so that searches and limits can read it. The lost information is kept
 in a separate list, called the "note". For each dict with more than one key, the note holds the positions of the keys.
 For each large number, it holds 1 if the number was a float. An entry of 0 means that there is nothing to restore.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-#: Earlier releases stored floats at or above this threshold in a form that is read back as an integer.
+#: Table format 3 has floats at or above this threshold in a form that is read back as an integer.
 _LARGE_NUMBER = 1e16
 
 

@@ -70,12 +70,11 @@ def _process_state() -> tuple[str, str]:
         return locale.setlocale(locale.LC_ALL), ""
 
 
-def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> None:
+def main(socket: int, gate: int, modules: Iterable[str] = ()) -> None:
     """The entry point of a child process. Django has already been set up.
 
     Args:
-        socket, gate: the inherited file descriptors. A worker of an earlier version passes no gate. It rejects this
-            child when it learns the child's version.
+        socket, gate: the inherited file descriptors.
         modules: the modules that the worker's system checks have imported, and that may connect signal receivers.
     """
     load_project(modules)
@@ -85,7 +84,7 @@ def main(socket: int, gate: int | None = None, modules: Iterable[str] = ()) -> N
     signals.send_signal(signals.child_started, None)
     isolation.remember_decimal_context()
     isolation.close_all()  # tasks must not reuse connections that apps opened during setup
-    for descriptor in {socket, gate or socket}:
+    for descriptor in socket, gate:
         os.set_inheritable(descriptor, False)  # subprocesses started by tasks must not inherit it
     child = Child(Connection(socket), gate)
     child.serve()
@@ -139,7 +138,7 @@ def _flush_files_when(event: threading.Event) -> None:
 class Child(ChildReporter):
     """Runs functions in the child process, and exchanges messages with the parent."""
 
-    def __init__(self, connection: Connection[Any, Any], gate: int | None = None) -> None:
+    def __init__(self, connection: Connection[Any, Any], gate: int) -> None:
         super().__init__()
         self._connection, self._gate = connection, gate
         #: How many more bytes may be sent before the parent has to be woken. None if it is reading messages already.
@@ -192,7 +191,6 @@ class Child(ChildReporter):
         with a token must still check its lease.
         """
         self._options = options = options or self._options
-        assert self._gate is not None
         assert options is not None
         backend = type(task_backends[alias])
         self._quiet_bytes = MAX_UNREAD_BYTES if len(claims) > 1 else None
@@ -309,7 +307,7 @@ class Child(ChildReporter):
             self._canceler.raise_if_canceled()
 
     def _write(self, data: bytes, is_urgent: bool) -> None:
-        if self._gate is not None and self._quiet_bytes is not None:
+        if self._quiet_bytes is not None:
             self._quiet_bytes -= len(data)
             if is_urgent or self._quiet_bytes < 0:
                 self._quiet_bytes = None

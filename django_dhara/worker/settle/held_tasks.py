@@ -43,8 +43,6 @@ PAUSE_RATIO = 20.0
 #: How often a worker saves the limits defined in its code to the database. Saving them regularly keeps their rows from
 #: being pruned.
 DECLARE_SECONDS = 60.0
-#: How many tasks that wait in `context.run()` each worker checks in each sweep, apart from the shared sweep.
-OWN_CALLERS = 200
 
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
@@ -86,7 +84,6 @@ class Releaser(SettleListener):
         #: The tasks that have ended in this worker, and the coordinator's `claims_without_links` when this list began.
         self._ended: list[UUID] = []
         self._claims_without_links = 0
-        self._last_caller = UUID(int=0)
 
     @property
     def due_at(self) -> float:
@@ -174,7 +171,7 @@ class Releaser(SettleListener):
         resume_at = started_at + survey.pause_after(monotonic() - started_at)
         has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages = work
         receivers = waits.tasks_with_messages(execute, limit=BATCH) if has_messages else []
-        self._advance.suspended.update(receivers, self._next_callers(execute) if has_callers else ())
+        self._advance.suspended.update(receivers)
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
         if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
             self._coordinator.expect_held_tasks()
@@ -187,16 +184,6 @@ class Releaser(SettleListener):
         if self._coordinator.scope.has_old_snapshot and not has_more:
             self._sweep_at = max(self._sweep_at, resume_at)
         self._is_starting = is_starting and has_more
-
-    def _next_callers(self, execute: Execute) -> list[UUID]:
-        """Return a few of the tasks that wait in `context.run()`, in rotation.
-
-        The shared sweep checks all of them, but a worker of an older release may get all of that sweep's turns.
-        Such a worker wakes no callers, not even those of the tasks that it has run itself.
-        """
-        callers = waits.callers(execute, str(self._last_caller), limit=OWN_CALLERS)
-        self._last_caller = callers[-1] if len(callers) == OWN_CALLERS else UUID(int=0)
-        return callers
 
     def _sweep_links(self, execute: Execute) -> bool:
         """Sweep one batch of task dependencies, unless another worker has reserved it. Return whether more remain."""

@@ -289,7 +289,7 @@ def test_signatures_serialized_by_celery_can_be_loaded(add, echo):
     assert (result.get(), AsyncResult("one").get()) == ([1, [2], [4], 7], 1)
 
 
-def test_a_chord_that_the_previous_release_has_stored_is_read(add, echo):
+def test_a_chord_of_table_format_2_is_read(add, echo):
     def stored(name, *tasks):
         return {"task": name, "args": [], "kwargs": {}, "options": {}, "immutable": False, "tasks": list(tasks)}
 

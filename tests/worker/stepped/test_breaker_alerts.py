@@ -19,6 +19,7 @@ from django_dhara.states import State
 from django_dhara.stats import breakers, failures
 from django_dhara.stats.limits import LimitsSummary, summarize_limits
 from django_dhara.tasks import registry
+from tests.support.privileges import without_privileges
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World
 
 pytestmark = pytest.mark.thorough
@@ -447,16 +448,12 @@ def test_without_a_breaker_no_statement_reads_their_table(world):
     assert not queries
 
 
-def test_the_checks_work_without_the_table(world):
+def test_the_checks_work_without_privileges_on_the_table(world):
     execute = sql.on("default")
     survey = summarize_limits(execute, "default")
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_breaker RENAME TO dhara_hidden")
-        try:
-            assert not list(breakers.read_outages(execute, "default", survey, []))
-            assert not failures.read_lasting_failures(execute, "default", 1)
-        finally:
-            cursor.execute("ALTER TABLE dhara_hidden RENAME TO dhara_breaker")
+    with without_privileges("dhara_breaker"):
+        assert not list(breakers.read_outages(execute, "default", survey, []))
+        assert not failures.read_lasting_failures(execute, "default", 1)
 
 
 @pytest.mark.parametrize(

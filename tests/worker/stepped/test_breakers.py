@@ -7,7 +7,6 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
-from django.db import connection
 from django.db.models import F
 
 from django_dhara import (
@@ -645,17 +644,16 @@ def test_with_per_neither_failures_nor_deaths_are_reported(world, reports, event
     assert (reports(), events, Task.objects.dead_letters().count()) == ([], [], 0)
 
 
-def test_without_its_table_a_breaker_stays_closed_and_says_so(world, reports, changes):
+def test_without_privileges_on_its_table_a_breaker_stays_closed_and_says_so(world, reports, changes, monkeypatch):
     results = [push.enqueue() for _ in range(10)]
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE dhara_breaker RENAME TO dhara_breaker_to_be")
-        try:
-            world.start()
-            world.run(0.15)
-            service.state = "up"
-            world.run(3)
-        finally:
-            cursor.execute("ALTER TABLE dhara_breaker_to_be RENAME TO dhara_breaker")
+    for statement in "_READ", "_WRITE":  # the workers of the tests connect as a superuser
+        monkeypatch.setattr(
+            f"django_dhara.limits.breakers.{statement}", "DO $$BEGIN RAISE insufficient_privilege; END$$"
+        )
+    world.start()
+    world.run(0.15)
+    service.state = "up"
+    world.run(3)
     assert ({row(result).state for result in results}, changes) == ({State.COMPLETED}, [])
     assert {record.dhara_event for record in reports()} == {"breaker.unusable"}
 

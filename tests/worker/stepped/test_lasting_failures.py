@@ -362,7 +362,7 @@ def test_one_error_after_many_deliberate_retries_is_not_reported(world, reports,
     assert (reports(), problems()) == ([], [])
 
 
-def test_deliberate_retries_on_a_worker_of_the_previous_release_are_no_problem(world):
+def test_deliberate_retries_of_table_format_5_are_no_problem(world):
     work.enqueue("mail")
     world.start()
     world.run(40, step=1)

@@ -97,7 +97,7 @@ class Signature(dict[str, Any]):
         if "task" not in d:
             raise TypeError(f"Expected a signature such as task.s(...), not a dict with the keys {list(d)}.")
         subclass = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
-        if subclass is None and "tasks" in d:  # earlier releases stored the subclass's name as the task name
+        if subclass is None and "tasks" in d:  # table format 2 has the subclass's name as the task name
             subclass = cls.TYPES["celery.chain"]
         instance: Signature = (subclass or Signature)(d) if subclass in (None, cls) else subclass.from_dict(d, app=app)
         return instance
