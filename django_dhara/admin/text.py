@@ -96,11 +96,6 @@ def state_badge(state: str) -> SafeString:
     return colored_label(stored_state(state).lower(), STATE_SYMBOLS[state], state_label(state))
 
 
-def wait_badge(kind: str) -> SafeString:
-    """Return the badge of a durable task that is asleep. It is the same for each kind of wait."""
-    return state_badge(Pending.WAITING)
-
-
 def colored_label(kind: str, sign: str, label: str) -> SafeString:
     """Return a colored badge with the symbol `sign`. `kind` selects the CSS class in dhara/admin.css."""
     return format_html(

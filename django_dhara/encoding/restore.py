@@ -328,7 +328,7 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "datetime": _parse_datetime,
     "timedelta": _parse_timedelta,
     "decimal": Decimal,
-    "float": float,
+    "float": float,  # table formats 3 to 6 have this note for large floats
     "bytes": b64decode,
     "utf8": str.encode,
     "path": Path,

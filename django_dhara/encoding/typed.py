@@ -4,7 +4,7 @@ The plain value is stored like any other argument, so that it can be searched an
 original type and is stored next to the value. `restore.py` uses it to rebuild the value. A note has one of these forms:
 
     null                                   the plain value needs no conversion
-    "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "float", "bytes"
+    "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "bytes"
     "path"                                 a `pathlib.Path`
     ["datetime", "Europe/Berlin"]          also "time"; the name of the time zone
     ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
@@ -39,7 +39,6 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import islice
-from math import inf
 from pathlib import Path
 from typing import Any, TypeAlias
 from uuid import UUID
@@ -208,12 +207,9 @@ class _Converter:
 
     def convert(self, value: Any, annotation: Annotation, depth: int) -> Converted:
         cls = type(value)
-        if cls in (str, int, bool) or value is None:
+        if cls in (str, int, float, bool) or value is None:
             self._walk.charge(len(value) if cls is str else 0)
             return value, None
-        if cls is float:
-            # An earlier release that copies the value would turn a large float into an integer.
-            return value, "float" if 1e16 <= abs(value) < inf else None
         if cls is bytes:
             self._walk.charge(len(value))
             return b64encode(value).decode(), "bytes"

@@ -213,8 +213,8 @@ def _line_parameters(
     }
 
 
-#: Selects limited tasks that are PENDING instead of HELD. Table formats 2 to 6 can contain them, if version
-#: 0.1.0 has requeued such a task after its run was lost.
+#: Selects limited tasks that are PENDING instead of HELD. Table formats 2 to 6 can contain them, because a worker
+#: of format 1 requeued them like this.
 PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
 UPDATE dhara_task SET state = 'HELD'

@@ -2,7 +2,7 @@
 
 Both kinds have the source PROGRAM, so the `by_api` column records the difference.
 
-The column is NULL in rows that were written before it was added. Such a row may have come from either the API or
+The column is NULL in rows of table format 2. Such a row may have come from either the API or
 `schedules.set()`, so the API is allowed to change it, and a schedule declared in code never replaces it.
 """
 

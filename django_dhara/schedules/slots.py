@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -19,11 +17,6 @@ class TaskSlot(NamedTuple):
     schedule: str
     slot: datetime
     previous: datetime | None
-
-
-def dump_metadata_with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
-    """Add the slot to a task's metadata, and return the result as JSON text."""
-    return json.dumps({**(metadata or {}), **as_metadata(slot)})
 
 
 def as_metadata(slot: TaskSlot) -> dict[str, Any]:

@@ -593,7 +593,7 @@ def test_a_model_that_reads_its_fields_when_it_is_created_is_loaded_with_one_que
 
 def test_the_notes_count_toward_the_size_limit():
     with pytest.raises(PayloadTooLarge):
-        encode(ID, max_bytes=100)
+        encode(ID, max_bytes=80)
 
 
 def test_an_enum_member_that_is_too_large_is_not_stored_by_name_instead():

@@ -40,11 +40,7 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
     assert "ERROR" not in worker.log
 
 
-@pytest.mark.parametrize(
-    "release",
-    [versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH, versions.FIFTH, versions.SIXTH],
-    ids=list("123456"),
-)
+@pytest.mark.parametrize("release", versions.FORMATS, ids=lambda commit: versions.FORMATS.index(commit) + 1)
 def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection):
     make_tables("previous")
     ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
