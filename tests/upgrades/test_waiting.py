@@ -31,6 +31,10 @@ from django_dhara import send
 for task in {ids!r}:
     send(task, "paid", 7)
 """
+TASKS = """
+SELECT CASE WHEN function ~ 'handles' THEN payload #>> '{args,0}' ELSE substring(function FROM '[^.]+$') END, id
+FROM dhara_task WHERE parent_id IS NULL
+"""
 ENDINGS = dict.fromkeys(upgraded.PROGRAMS, 7) | {
     "sleeps": "rested",
     "receives": 7,
@@ -41,6 +45,15 @@ ENDINGS = dict.fromkeys(upgraded.PROGRAMS, 7) | {
 }
 #: These programs break rules that the defaults of 1.1 have added, so they could only wait under those of 1.0.
 LAX = "in_a_creation", "after_a_creation", "after_a_snooze"
+#: These effects belong to steps that fail, so a retry may repeat them until their failure is stored.
+FAILING = {
+    "in_a_cleanup: ship",
+    "after_a_cleanup: use",
+    "after_a_fallback: card",
+    "in_a_snooze: download",
+    "in_a_snooze: request in the step",
+    "after_a_snooze: download",
+}
 
 
 class Upgrade:
@@ -50,6 +63,8 @@ class Upgrade:
         self.present, self.crews, self.database, self.go = both[1], crews, database, tmp_path / "go"
         #: The programs whose fixed form is deployed, and the remedies that each task has needed.
         self.fixed, self.remedies = set(), defaultdict(list)
+        #: The id of each task, by the name of its program or function.
+        self.tasks = {}
 
     def run(self, version, *words, **env):
         process = self.crews[version].run(*words, FIXED_PROGRAMS=" ".join(self.fixed), **env)
@@ -67,18 +82,7 @@ class Upgrade:
         until(lambda: self.database.value("SELECT count(*) FROM dhara_task WHERE queue = 'later'") == 2)
         assert worker.stop() == 0
         assert 0 < self.database.value("SELECT sum(reads) FROM app_book") < 50
-        self.tasks = {self.name_of(*row): id_ for id_, *row in self.database.rows(self.TASKS)}
-
-    TASKS = "SELECT id, function, payload FROM dhara_task WHERE parent_id IS NULL"
-
-    @staticmethod
-    def name_of(function, payload):
-        name = function.rpartition(".")[2]
-        return (
-            re.search("|".join(rf"\b{each}\b" for each in upgraded.PROGRAMS), str(payload))[0]
-            if name == "handles"
-            else name
-        )
+        self.tasks = dict(self.database.rows(TASKS))
 
     def finish(self):
         """Run the tasks and follow the messages of the DEAD ones, until nothing is left to do."""
@@ -135,9 +139,9 @@ def upgrade(both, crews, database, folders, make_tables, tmp_path):
     return Upgrade(both, crews, database, tmp_path)
 
 
-#: The remedies for a project that has added its declarations: the paths of these tasks have changed.
+#: The remedies under any defaults, because the replays of these tasks take another path.
 DETOURS = {"on_another_path": ["accept"], "with_calls_in_another_order": ["accept"]}
-#: The remedies if the tasks have begun under the defaults of 1.0, and the declarations come with the upgrade, or later.
+#: The remedies if the tasks have begun under the defaults of 1.0, and the code is fixed before the upgrade, or later.
 FIXED_FIRST = DETOURS | {
     "in_a_creation": ["from before create"],
     "after_a_creation": ["accept"],
@@ -181,7 +185,7 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(upgrade, 
     upgrade.run("present", "check", "--database", "default")
     if remedies is FIXED_FIRST:
         upgrade.fixed = {*upgraded.FIXED}
-    ids = [str(id_) for id_ in upgrade.tasks.values()]
+    ids = [*map(str, upgrade.tasks.values())]
     if release == versions.previous():  # its web processes outlive the migration
         upgrade.run("previous", "shell", "-v0", "-c", SEND.format(ids=ids))
     else:
@@ -192,10 +196,6 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(upgrade, 
     assert upgrade.remedies == remedies
     effects = upgrade.effects()
     assert {name: effects[name] for name in stored} == stored
-    repeated = {name.rpartition(": ")[2]: count for name, count in effects.items() if count > 1}
-    assert (repeated.pop("pay"), repeated.keys() - {"ship", "use", "card", "download", "request in the step"}) == (
-        3,
-        set(),
-    )
+    assert {name: count for name, count in effects.items() if count > 1 and name not in FAILING} == {"pay": 3}
     assert {"before sleep", "after sleep", "remind", "ship", "line", "in_a_cleanup: apologize"} <= effects.keys()
     assert database.rows("SELECT DISTINCT reads FROM app_book") == [(1,)]
