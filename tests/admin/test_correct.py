@@ -207,7 +207,7 @@ def test_a_dead_task_is_no_problem_once_its_edited_copy_has_completed(client, ca
     assert "has completed. It is no longer a dead letter" in shown(client.get(page_of(dead)))
     assert "a second time" in shown(client.post(button("retry", dead)))
     client.post(button("retry", dead), {"confirmed": "yes"})
-    run_all()
+    run_all(raise_errors=False)
     assert is_a_problem(client, dead)
 
 
@@ -315,7 +315,7 @@ def test_an_edit_is_refused_if_its_original_has_been_retried_since(client):
 @pytest.mark.django_db(transaction=True)
 def test_of_two_retries_of_the_same_work_at_the_same_moment_the_second_is_refused(client):
     copy = copy_of(original := dead_task(pay.bind(Decimal(1), "EUD")))
-    run_all()
+    run_all(raise_errors=False)
 
     def press_retry():
         with closing(connections["default"]):

@@ -403,7 +403,7 @@ def let_minutes_pass(count):
 
 def test_a_function_that_fails_less_and_less_often_is_resolved_only_by_a_completed_run(webhook):
     function = a_minute(10, completed=300).function
-    a_minute(failed=8), a_task(function=function, failures=5, run_at=ahead(7200))
+    a_minute(failed=8), a_task(function=function, failures=4, run_at=ahead(7200))  # a fifth would be a problem itself
     check()
     for minutes in (8, 16, 32, 64):
         let_minutes_pass(minutes)

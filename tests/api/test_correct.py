@@ -156,7 +156,7 @@ def test_a_retry_from_a_step_warns_of_the_steps_that_have_followed_it(api, db):
     run_all(raise_errors=False)
     [warning] = api("POST", f"/tasks/{result.id}/retry-from", {"name": "divide"}).json()["warnings"]
     assert "followed by 1 of the task's steps" in warning
-    run_all()  # it fails again, so the step that has followed is now older than the failure
+    run_all(raise_errors=False)  # it fails again, so the step that has followed is now older than the failure
     [warning] = api("POST", f"/tasks/{result.id}/retry-from", {"name": "divide"}).json()["warnings"]
     assert "may have taken effect" in warning
 

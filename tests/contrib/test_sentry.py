@@ -121,7 +121,7 @@ def test_the_user_tags_and_breadcrumbs_of_a_run_reach_no_other_event(db, events,
 
 def test_the_breadcrumbs_of_a_failed_run_are_sent_with_sentry_arguments(db, events_with_arguments):
     identifying.using(max_attempts=1).enqueue("bob", fails=True)
-    run_all()
+    run_all(raise_errors=False)
     [event] = events_with_arguments
     assert "bob" in [each.get("message") for each in event["breadcrumbs"]["values"]]
 
@@ -156,7 +156,7 @@ def test_a_failed_run_that_is_retried_sends_no_event(db, events):
 
 def test_failed_runs_send_events_with_sentry_attempts(db, events_of_attempts):
     tasks.fail.using(max_attempts=3).enqueue()
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert [event["level"] for event in events_of_attempts] == ["warning", "warning", "error"]
     assert [event["contexts"]["dhara"]["attempt"] for event in events_of_attempts] == [1, 2, 3]
 
@@ -164,7 +164,7 @@ def test_failed_runs_send_events_with_sentry_attempts(db, events_of_attempts):
 def test_no_argument_leaves_the_process(db, events):
     """Regardless of the SDK's defaults, no argument appears in the task context, the frames or query parameters."""
     tasks.fail_with.using(max_attempts=1).enqueue("the-secret")
-    run_all()
+    run_all(raise_errors=False)
     [event] = events
     assert "the-secret" not in json.dumps(event), places("the-secret", event)
     sentry_sdk.capture_message("later")
@@ -185,13 +185,13 @@ def test_task_arguments_are_removed_from_the_queries_in_other_events(db, events)
 
 def test_typed_arguments_are_sent_in_their_stored_form(db, events_with_arguments):
     tasks.fail_with.using(max_attempts=1).enqueue({Decimal("9.90")})
-    run_all()
+    run_all(raise_errors=False)
     assert events_with_arguments[0]["contexts"]["dhara"]["args"] == [["9.90"]]
 
 
 def test_arguments_are_sent_with_sentry_arguments(db, events_with_arguments):
     tasks.fail_with.using(max_attempts=1).enqueue("the-secret")
-    run_all()
+    run_all(raise_errors=False)
     [event] = events_with_arguments
     assert event["contexts"]["dhara"]["args"] == ["the-secret"]
     assert "the-secret again" in json.dumps(event["exception"])
@@ -240,7 +240,7 @@ def test_a_warning_points_at_the_call_and_not_at_sentrys_wrapper_of_enqueue(data
 def test_without_a_client_nothing_happens(db):
     listener.install()
     tasks.fail.using(max_attempts=1).enqueue()
-    run_all()
+    run_all(raise_errors=False)
     signals.task_dead.disconnect(dispatch_uid=listener._UID)
 
 

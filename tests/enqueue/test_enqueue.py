@@ -718,7 +718,8 @@ def test_a_racer_learns_the_state_that_was_committed_while_it_waited(callers, se
         future = second.start(keyed("k").enqueue, 1)
         assert not wait(future, second, watcher)
         assert transitions.cancel(sql.on("default"), UUID(first.id)) == "canceled"
-    assert (future.result(TIMEOUT).id, future.result().state) == (first.id, State.CANCELED)
+    with pytest.raises(KeyCanceled, match=f"{first.id}, which is CANCELED"):
+        future.result(TIMEOUT)
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])

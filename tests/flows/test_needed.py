@@ -92,11 +92,11 @@ def test_a_discarded_task_cancels_its_branch_and_stays_readable(remove, others):
 def test_a_discard_is_reported_once_and_undone_by_a_revive(commits):
     charged = charge.enqueue()
     shipped, _ = echo.enqueue(charged), report.using(when="ended", queue_name="other").enqueue(charged)
-    run_one()
+    run_one(raise_errors=False)
     assert do("delete", charged).changed == {"discarded": [UUID(charged.id)]}
     assert (states(shipped), do("delete", charged).refused) == (["CANCELED"], 1)
     revive(charged), revive(shipped)
-    run_all(queues=["default"])
+    run_all(queues=["default"], raise_errors=False)
     assert (states(charged, shipped), charged.reason) == (["DEAD", "HELD"], None)
 
 
@@ -173,7 +173,7 @@ def test_a_flow_is_not_deleted_while_a_task_that_waits_for_it_is_being_enqueued(
     [watcher], [operator] = sessions(1), callers(1)
     members = enqueue_many([charge.bind()] * size)
     echo.using(after=members, when="ended").enqueue()
-    run_all()
+    run_all(raise_errors=False)
     with transaction.atomic():
         shipped = echo.using(after=members).enqueue()
         deletion = operator.start(Flow(members[0]).delete)
@@ -187,7 +187,7 @@ def test_a_flow_is_not_deleted_if_a_task_joins_one_of_its_sets_after_it_was_read
     [other], unlink = callers(1), Flow._unlink
     members = enqueue_many([charge.bind()] * 12)
     closing = echo.using(after=members, when="ended").enqueue()
-    run_all()
+    run_all(raise_errors=False)
 
     def join_then_unlink(flow, nodes):
         other.start(echo.using(after=members).enqueue).result()

@@ -24,7 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from django_dhara import cancel, enqueue_many, lifecycle, pause, resume, revive, run_now
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.errors import IdempotencyConflict
+from django_dhara.errors import IdempotencyConflict, KeyCanceled
 from django_dhara.lifecycle import Ending, QueueSelection, Report
 from django_dhara.lifecycle.own_runs import lock_runs_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED
@@ -168,7 +168,7 @@ class Stories(RuleBasedStateMachine):
         self.enqueue_several(calls, rolls_back)
 
     def enqueue_several(self, calls, rolls_back):
-        results = _enqueue(calls, rolls_back)
+        results, refusal = _enqueue(calls, rolls_back)
         ids = [UUID(result.id) for result in results] if results else range(len(calls))
         expected, answers, owners = dict(self.tasks), [], []
         for call, id_ in zip(calls, ids, strict=True):
@@ -178,8 +178,8 @@ class Stories(RuleBasedStateMachine):
             answer, expected[owner] = model.enqueue(expected.get(owner), self.now, **options)
             answers.append(answer)
             owners.append(owner)
-        if results is None:
-            assert "conflict" in answers
+        if refusal:
+            assert refusal in answers
             self.expect(self.tasks)
         else:
             assert ([told("enqueue", result) for result in results], list(ids)) == (answers, owners)
@@ -377,16 +377,21 @@ class Stories(RuleBasedStateMachine):
 
 
 def _enqueue(calls, rolls_back):
-    """The results, or None if two calls have one key and different arguments."""
+    """The results, and the model's word for the error if the calls were refused."""
     bound = []
     for call in calls:
         options = {"queue_name": call["queue"], "priority": call["priority"], "max_attempts": call["max_attempts"]}
         delay = timedelta(seconds=call["delay"]) if call["delay"] else None
         bound.append(add.using(idempotency_key=call["key"], run_after=delay, **options).bind(call["argument"]))
-    with suppress(IdempotencyConflict), transaction.atomic():
-        results = [bound[0].task.enqueue(*bound[0].args)] if len(bound) == 1 else [*enqueue_many(bound)]
-        transaction.set_rollback(rolls_back)
-        return results
+    try:
+        with transaction.atomic():
+            results = [bound[0].task.enqueue(*bound[0].args)] if len(bound) == 1 else [*enqueue_many(bound)]
+            transaction.set_rollback(rolls_back)
+    except KeyCanceled:
+        return [], "canceled"
+    except IdempotencyConflict:
+        return [], "conflict"
+    return results, None
 
 
 @pytest.fixture

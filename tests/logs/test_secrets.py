@@ -232,7 +232,7 @@ def test_a_secret_that_was_cut_in_two_is_not_shown(stored, settings, shift):
 def test_the_output_in_a_traceback_does_not_begin_with_half_a_secret(db, settings):
     settings.DHARA = {"REDACT_LOGS": MASK}
     rehearse.using(max_attempts=1).enqueue(f"{SECRET}-- " * 500 + "the end of it", then="exit", code=3)
-    [result] = run_all()
+    [result] = run_all(raise_errors=False)
     text = logs.display_traceback(rehearse.module_path, result.errors[0].traceback, may_see_logs=True)
     assert "bytes left out ...]\n [masked]-- " in text
 
@@ -249,7 +249,7 @@ def mask_by_old_name(function, text):
 def test_scrubbing_survives_a_rename(db, settings):
     settings.DHARA = {"SCRUB": f"{__name__}.mask_by_old_name"}
     renamed.enqueue()
-    assert describe_failure(*run_all()).endswith("[masked]")
+    assert describe_failure(*run_all(raise_errors=False)).endswith("[masked]")
 
 
 def test_redaction_leaves_the_end_of_a_very_long_line_in_the_result(stored, settings):

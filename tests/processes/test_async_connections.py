@@ -84,7 +84,7 @@ def test_many_coroutines_wait_at_once_with_few_connections(crew, database, scene
 
 
 def test_without_a_bound_each_coroutine_keeps_its_connection(crew, database, scene):
-    crew.start()
+    crew.start(DHARA_ASYNC_CONNECTIONS=0)
     scene.start("saves", "go", count=20)
     assert database.clients(OF_FUNCTIONS) == 20
 

@@ -32,7 +32,7 @@ class Task:
     key: str | None = None
     queue: str = "default"
     priority: int = 0
-    max_attempts: int = 5
+    max_attempts: int = 20
     state: State = State.PENDING
     run_at: float = 0.0
     lease: int = 0
@@ -88,11 +88,12 @@ def with_times_of(task, other, seconds):
 
 
 def enqueue(task, now, **options):
-    """`new` or `duplicate`; with other arguments under the same key, `conflict`."""
+    """`new` or `duplicate`; `conflict` if the key's task has other arguments, or else `canceled` if it is CANCELED."""
     if task is None:
         return "new", Task(**{"run_at": now, **options})
-    same = task.argument == options.get("argument", 1)
-    return ("duplicate" if same else "conflict"), task
+    if task.argument != options.get("argument", 1):
+        return "conflict", task
+    return ("canceled" if task.state == State.CANCELED else "duplicate"), task
 
 
 # -------------------------------------------------------------------------------------------------------------- running

@@ -11,6 +11,7 @@ from itertools import product
 
 from django_dhara import lifecycle
 from django_dhara.enqueue import general as enqueue_module
+from django_dhara.errors import KeyCanceled
 from django_dhara.flows import release
 from django_dhara.lifecycle import QueueSelection, Report, claim_one
 from django_dhara.lifecycle import insert as insert_module
@@ -61,7 +62,10 @@ def _pruned(task):
 
 def enqueue(execute, task):
     """Repeat the call that created the task. Like any enqueue, it uses this thread's Django connection."""
-    return add.using(idempotency_key=task.idempotency_key).enqueue(1)
+    try:
+        return add.using(idempotency_key=task.idempotency_key).enqueue(1)
+    except KeyCanceled as error:
+        return error
 
 
 def look_then_insert(monkeypatch):
@@ -163,6 +167,10 @@ def _settled(answer):
     return answer.state or ("refused" if answer.refused else "skipped")
 
 
+def _enqueued(answer):
+    return "canceled" if isinstance(answer, KeyCanceled) else "duplicate" if answer.duplicate else "new"
+
+
 def _renewed(answer):
     return "renewed" if answer.renewed else "refused" if answer.refused else "skipped"
 
@@ -174,7 +182,7 @@ _TOLD = {
     "rescue": lambda rescued: next((task.state for task in rescued), None),
     "renew": _renewed,
     "report": lambda taken: "taken" if taken else "refused",
-    "enqueue": lambda result: "duplicate" if result.duplicate else "new",
+    "enqueue": _enqueued,
 }
 
 

@@ -40,7 +40,7 @@ def test_typed_arguments_expected_errors_and_signals_work_in_another_database(ap
     arguments = Label(Path("a.pdf")), Path("out")
     step, lost = (echo.s() | ship.si(*arguments, parcel)).delay(), ship.delay(*arguments, deleted)
     deleted.delete()
-    run_all(backend="eu")
+    run_all(backend="eu", raise_errors=False)
     assert calls == [(*arguments, parcel)]
     assert (published, sorted(failed)) == ([step.parent.id, lost.id, step.id], sorted([step.id, lost.id]))
     assert [str(row.id) for row in Row.objects.using("db_eu").dead_letters()] == [lost.id]
@@ -57,5 +57,5 @@ def test_a_task_that_was_left_in_another_backend_announces_its_end(app, settings
     leave = app.task(lambda: sys.exit(1)).native.using(backend="us")
     cancel(leave.enqueue())
     leave.enqueue()
-    run_all(backend="us")
+    run_all(backend="us", raise_errors=False)
     assert heard == ["task_revoked", "task_failure"]

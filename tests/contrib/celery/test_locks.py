@@ -170,7 +170,7 @@ def test_an_error_while_the_lock_is_taken_does_not_free_it(once, locks, echo, mo
     once.apply_async([1], countdown=500)
     monkeypatch.setattr(Locks, "raise_or_lock", mock.Mock(side_effect=ConnectionError))
     step = chain(echo.si(), once.si(1)).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert (step.state, list(locks)) == ("FAILURE", ["[1]"])
 
 
@@ -185,7 +185,7 @@ def test_an_atomic_step_is_not_stopped_by_its_own_lock(app, locks, echo):
 def test_a_revoked_retry_frees_the_lock_whose_key_is_an_earlier_result(app, locks, echo):
     task = app.task(name="later", base=Singleton, singleton_backend=locks, bind=True)(lambda self, key: self.retry())
     step = chain(echo.si(7), task.s()).delay()
-    run_all()
+    run_all(raise_errors=False)
     assert list(locks) == ["[7]"]
     step.revoke()
     assert not locks

@@ -251,7 +251,7 @@ def test_a_link_that_apply_async_adds_runs_once_despite_retries(app, db, option,
         run_one()
     for send in buffer:
         send()
-    run_all()
+    run_all(raise_errors=False)
     assert seen == [1 if option == "link" else result.id]
 
 
@@ -269,7 +269,7 @@ def test_apply_async_can_add_the_first_errback_to_a_retry(app, db):
 
     result = app.send_task(export.name, [1])
     with pytest.warns(UserWarning, match="ignores `link`"):
-        run_all()
+        run_all(raise_errors=False)
     assert seen == [result.id]
 
 

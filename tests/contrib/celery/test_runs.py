@@ -583,7 +583,7 @@ def test_the_arguments_of_an_exception_are_not_stored_if_arguments_are_redacted(
     settings.DHARA = {"REDACT": f"{__name__}.hide_all"}
     login = app.task(lambda password: password.encode("ascii"))
     result = login.delay("hunter2é")
-    run_all()
+    run_all(raise_errors=False)
     assert "hunter2" not in f"{result.traceback} {result.native.progress}"
     assert "UnicodeEncodeError" in str(result.result)
 
