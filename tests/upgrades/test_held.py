@@ -1,10 +1,14 @@
 """Tasks during an upgrade: on the tables of each format, and when reversing migrations."""
 
+from decimal import Decimal
+
 import pytest
 from django.core.management import CommandError
 
-from django_dhara import cancel, enqueue_many, revive
+from django_dhara import Unique, cancel, enqueue_many, revive, schedules
+from django_dhara.compat import task_backends
 from django_dhara.testing import enqueued, run_all
+from tests.app import typed
 from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add
@@ -14,6 +18,9 @@ from tests.upgrades import versions
 
 pytestmark = pytest.mark.thorough
 
+PRICE = Decimal("9.90")
+#: The results of what `capabilities.py` stores, since table format 2.
+EXPECTED = {"limited": "page", "flow": [3, 4], "unique": 12, "schedule": 22}
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
 
 
@@ -41,10 +48,11 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
 
 
 @pytest.mark.parametrize("release", versions.FORMATS, ids=lambda commit: versions.FORMATS.index(commit) + 1)
-def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection):
+def test_data_of_each_format_survives_one_migrate(both, crews, database, make_tables, connection, release):
     make_tables("previous")
     ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
     assert crews["previous"].run("dhara_worker", "--burst", "--queues", "ended").ends() == 0
+    ids = both[0].run_script("capabilities.py")["ids"]
     before = {table: database.rows(f"SELECT to_jsonb(r)::text FROM {table} r") for table in tables(connection)}
     assert all(before[f"dhara_{name}"] for name in ("task", "attempt", "worker", "minute"))
     migrate(connection)
@@ -57,8 +65,17 @@ def test_data_of_each_format_survives_one_migrate(both, crews, database, make_ta
     assert add.using(idempotency_key="shared").enqueue(6).id == ended["shared"]
     assert revive(ended["CANCELED"][0])
     last = echo.enqueue([done, results[str(waiting)]])
+    expected = EXPECTED.copy() if release != versions.FIRST else {}
+    if expected:
+        assert add.using(unique=Unique()).enqueue(10).id == ids["unique"]
+        ids["schedule"] = schedules.run_now("yearly")
+        assert database.rows("SELECT payload -> 'kwargs' FROM dhara_event") == [({"a": 30},)]
+    if release in versions.FORMATS[2:]:
+        assert typed.echo.using(idempotency_key="typed").enqueue(PRICE).id == ids["typed"]
+        expected |= {"typed": PRICE, "typed input": PRICE}
     run_all(queues=["default"])
     assert last.wait(0) == [3, 3]
+    assert {name: task_backends["default"].get_result(id_).return_value for name, id_ in ids.items()} == expected
 
 
 def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):

@@ -72,7 +72,11 @@ class Version:
 
     def enqueue(self, queue):
         """Run enqueuer.py with this version, and return the ids that it prints."""
-        enqueuer = self._start(str(HERE / "enqueuer.py"), queue)
+        return self.run_script("enqueuer.py", queue)
+
+    def run_script(self, name, *arguments):
+        """Run a script of this folder with this version, and return the JSON that it prints."""
+        enqueuer = self._start(str(HERE / name), *arguments)
         assert enqueuer.ends() == 0, enqueuer.log
         answer = json.loads(enqueuer.log.splitlines()[-1])
         assert Path(answer["code"]).parent.parent == self.folder, "it ran other code than it was to run"
