@@ -11,6 +11,8 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.utils.translation import gettext_lazy as _
 
+from django_dhara.conf.default_backend import provide_backend
+
 
 class DharaConfig(AppConfig):
     name = "django_dhara"
@@ -20,6 +22,7 @@ class DharaConfig(AppConfig):
 
     def __init__(self, app_name: str, app_module: Any) -> None:
         super().__init__(app_name, app_module)
+        provide_backend()
         _exit_on_sigterm()
         _opt_out_of_query_caches()
         _wait_for_fix_on_load_error()

@@ -5,7 +5,6 @@ Set `DATABASE_URL` to use an existing PostgreSQL server. Without it, the first c
 
 from pathlib import Path
 
-import django
 import environ
 
 from example_project import localdb
@@ -28,8 +27,6 @@ INSTALLED_APPS = [
     "django_dhara",
     "example_project.shop",
 ]
-if django.VERSION < (6, 0):
-    INSTALLED_APPS.append("django_tasks")
 
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
@@ -56,10 +53,6 @@ TEMPLATES = [
 
 ROOT_URLCONF = "example_project.urls"
 DATABASES = {"default": env.db("DATABASE_URL") if "DATABASE_URL" in env.ENVIRON else localdb.database()}
-# Executor threads keep their connections between tasks.
-DATABASES["default"].setdefault("CONN_MAX_AGE", 60)
-
-TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": [], "OPTIONS": {}}}
 
 # The admin shows what a failed or long run has logged. Without this, that would be only warnings and errors.
 LOGGING = {"version": 1, "disable_existing_loggers": False, "loggers": {"example_project.shop": {"level": "INFO"}}}

@@ -181,19 +181,6 @@ def _only_used_tables_are_emptied():
 
 
 @pytest.fixture
-def strict_replays(settings):
-    """Set STRICT_REPLAYS. Request this fixture before any that replaces the backend."""
-    default = settings.TASKS["default"]
-    settings.TASKS = settings.TASKS | {"default": default | {"OPTIONS": default["OPTIONS"] | {"STRICT_REPLAYS": True}}}
-
-
-@pytest.fixture
-def new_defaults(settings):
-    """Adopt the newest defaults in this process. A worker needs `DHARA_TEST_DEFAULTS="1.2"`."""
-    settings.DHARA = settings.DHARA | {"DEFAULTS": "1.2"}
-
-
-@pytest.fixture
 def commits(transactional_db):
     """Let the test's transactions really commit."""
 

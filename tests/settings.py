@@ -14,16 +14,16 @@ if not os.environ["LOCALDB_PROFILE"].endswith(_process := os.environ.get("PYTEST
     os.environ["LOCALDB_PROFILE"] += f"-{_process}"
 
 from example_project.settings import *  # noqa: F403
-from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
+from example_project.settings import DATABASES, INSTALLED_APPS
 
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.app"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"  # the default only since Django 6.0
 DEBUG = False
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DATABASES["default"]["CONN_MAX_AGE"] = 0
 if "DATABASE_URL" not in os.environ:
     # Two test runs on one machine share the private server, but not their tables.
     DATABASES["default"]["TEST"] = {"NAME": f"test_dhara_{os.getpid()}"}
+TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
 TASKS["default"]["OPTIONS"] = {"SWEEP_SECONDS": 0.3, "POLL_SECONDS": 0.2}
 SILENCED_SYSTEM_CHECKS = ["dhara.I005"]  # the modules of tests/app read variables of their own
 DHARA = json.loads(os.environ.get("DHARA_TEST_SETTINGS", "{}"))

@@ -39,7 +39,7 @@ def is_redacting() -> bool:
     To be safe, redaction also counts as enabled if the `DHARA` setting may contain a misspelled `REDACT`. Callers must
     reject searches by argument while redaction is enabled, because the results would reveal redacted values.
     """
-    return bool(project.read_with_fallbacks().redact) or _is_misspelled()
+    return bool(project.read_with_fallbacks().redact) or project.may_be_mistyped("REDACT")
 
 
 def mail_functions() -> tuple[str, ...]:
@@ -154,12 +154,7 @@ def function_names(function: str) -> list[str]:
 
 def _load_hook() -> Callable[[str, Any], Any]:
     path = project.read_with_fallbacks().redact
-    if not path or _is_misspelled():
+    if not path or project.may_be_mistyped("REDACT"):
         raise ValueError("The DHARA setting is invalid; run `manage.py check` for details")
     hook: Callable[[str, Any], Any] = import_string(path)
     return hook
-
-
-def _is_misspelled() -> bool:
-    """Return whether `REDACT` may be mistyped: `DHARA` has an unknown key, or `REDACT` is not a dotted path."""
-    return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.find_problems())

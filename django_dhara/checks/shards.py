@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara import conf
-from django_dhara.checks.settings import belongs_to_backport
+from django_dhara.checks.settings import belongs_to_backport, warn_of_unknown_key
 from django_dhara.compat import is_callable, task_backends
 from django_dhara.conf import shards
 from django_dhara.tasks.routing import load_router
@@ -27,6 +27,7 @@ def check_sharded_backend(backend: Any) -> Iterator[CheckMessage]:
     except ImproperlyConfigured as error:
         yield Error(str(error), hint=_HINT, id="dhara.E023")
         return
+    yield from map(warn_of_unknown_key, shards.find_unknown_keys(backend.alias))
     if options.router:
         yield from _check_router(backend.alias, options.router)
     yield from _check_shards_agree(backend.alias, options.shards)

@@ -7,7 +7,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from django_dhara.conf.options import Options, get_env, parse
+from django_dhara.conf.options import Options, parse
+from django_dhara.conf.values import get_env
 
 VARIABLE = "DHARA_CAPACITY"
 #: The keys that choose between threads and processes, and their options.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
@@ -13,7 +13,10 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
-from django_dhara.conf.options import read_with_fallbacks, short_repr
+from django_dhara.conf.options import OPTION_NAMES, read_with_fallbacks
+from django_dhara.conf.problems import SettingProblem, unknown_key
+from django_dhara.conf.project import SETTING_NAMES
+from django_dhara.conf.values import short_repr
 
 
 class ShardOptions(NamedTuple):
@@ -31,16 +34,18 @@ def read(alias: str) -> ShardOptions:
     """Read the options of the sharded backend `alias`.
 
     Raises:
-        ImproperlyConfigured: an option is unknown or invalid.
+        ImproperlyConfigured: an option is misspelled or invalid.
     """
-    given, where = settings.TASKS[alias].get("OPTIONS", {}), f"TASKS[{alias!r}]['OPTIONS']"
+    given: Any = settings.TASKS[alias].get("OPTIONS", {})
+    where = f"TASKS[{alias!r}]['OPTIONS']"
     if not isinstance(given, Mapping):
         raise ImproperlyConfigured(f"{where} must be a dict, not {type(given).__name__}.")
-    for key in given.keys() - {name.upper() for name in ShardOptions._fields}:
-        raise ImproperlyConfigured(
-            f"{where}[{key!r}] is not an option of ShardedBackend, which takes SHARDS, ROUTER and DEFAULT_SHARD. Set "
-            "other options on each shard."
-        )
+    for problem in find_unknown_keys(alias):
+        if problem.is_error:
+            raise ImproperlyConfigured(
+                f"{problem.where} {problem.message} It takes SHARDS, ROUTER and DEFAULT_SHARD. Set other options on "
+                "each shard."
+            )
     shards = _read_shards(given.get("SHARDS"), f"{where}['SHARDS']")
     router, default = given.get("ROUTER") or "", given.get("DEFAULT_SHARD") or ""
     if not isinstance(router, str):
@@ -50,6 +55,14 @@ def read(alias: str) -> ShardOptions:
             f"{where}['DEFAULT_SHARD'] must be one of {', '.join(map(repr, shards))}, not {short_repr(default)}."
         )
     return ShardOptions(shards, router, default)
+
+
+def find_unknown_keys(alias: str) -> Iterator[SettingProblem]:
+    names = tuple(map(str.upper, ShardOptions._fields))
+    for key in settings.TASKS[alias].get("OPTIONS", {}):
+        if key not in names:
+            where = f"TASKS[{alias!r}]['OPTIONS'][{key!r}]"
+            yield unknown_key(key, where, "an option of ShardedBackend", (*names, *OPTION_NAMES, *SETTING_NAMES))
 
 
 def _read_shards(shards: object, where: str) -> tuple[str, ...]:

@@ -10,9 +10,11 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, Unpack, overload
 from uuid import UUID
 
+from django.apps import apps
 from django.utils.module_loading import import_string
 
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
@@ -233,6 +235,8 @@ class Task(DjangoTask, Generic[P, R]):
 
 
 def _apply_route(task: Task) -> None:
+    if not apps.apps_ready:  # the package of a project or of an earlier app defines this task
+        provide_backend()
     route = getattr(task.get_backend(), "route", None)
     options = route(task.module_path) if route and isfunction(task.func) else {}
     for name, value in {**options, "_is_routed": True}.items():

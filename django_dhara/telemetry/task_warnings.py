@@ -19,7 +19,6 @@ MAX_MESSAGE_BYTES = 8000
 class WarningKind(TextChoices):
     """What has happened. The values are stored."""
 
-    #: Only rows of table formats 5 and 6 have this kind.
     #: No run writes this kind, but table formats 5 and 6 have such warnings.
     PATH_CHANGED = "path_changed", _("A replay took another path")
     FAILED_AFTER_COMMIT = "failed_after_commit", _("The run failed after its commit")

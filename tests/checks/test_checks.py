@@ -463,12 +463,6 @@ def test_a_project_with_all_apps_gets_each_message_once(manage_check):
     assert done.stderr.count("(dhara.") == 1
 
 
-def test_a_project_without_the_tasks_setting_gets_a_warning(manage_check):
-    done = manage_check(PROJECT.replace("TASKS", "JOBS") + '    INSTALLED_APPS = ["django_dhara"]')
-    assert done.returncode == 0
-    assert done.stderr.count("(dhara.W001)") == done.stderr.count("(dhara.") == 1
-
-
 def test_a_project_without_the_app_is_told_to_install_it(manage_check, tmp_path):
     app = tmp_path / "shop"
     app.mkdir()
@@ -493,7 +487,8 @@ SOURCE = "".join(Path(checks.__file__).with_name(name).read_text("utf-8") for na
 
 
 def test_every_id_has_a_test():
-    files = Path(__file__), Path(__file__).with_name("test_surroundings.py")
+    here = Path(__file__).parent
+    files = Path(__file__), here / "test_surroundings.py", here.parent / "conf/test_unknown_keys.py"
     assert ids("".join(file.read_text("utf-8") for file in files)) == ids(SOURCE)
 
 
@@ -510,7 +505,6 @@ def no_function(function, payload):
         ([], "DHARA must be a dict, not list.", ""),
         ({"REDAKT": "a.b"}, "DHARA['REDAKT'] is not a setting of django_dhara.", "Did you mean 'REDACT'?"),
         ({"redact": "a.b"}, "DHARA['redact'] is not a setting of django_dhara.", "Did you mean 'REDACT'?"),
-        ({1: "a.b"}, "DHARA[1] is not a setting of django_dhara.", ""),
         ({"REDACT": 7}, "DHARA['REDACT'] must be a string, not 7.", ""),
         ({"REDACT": "nowhere.redact"}, "DHARA['REDACT'] is 'nowhere.redact', which cannot be imported", None),
         ({"REDACT": "tests.checks.test_checks.ROOT"}, "which must be a function, not PosixPath", None),

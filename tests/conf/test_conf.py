@@ -12,7 +12,7 @@ from django_dhara import conf
 pytestmark = pytest.mark.oldest
 
 NUMBERS = [name for name, option in conf.OPTIONS.items() if "at_least" in option.metadata]
-WHOLE = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, int)]
+WHOLE = [name for name in NUMBERS if not isinstance(conf.OPTIONS[name].default, float)]
 REAL = [name for name in NUMBERS if isinstance(conf.OPTIONS[name].default, float)]
 BOOLEAN = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, bool)]
 TEXT = [name for name, option in conf.OPTIONS.items() if isinstance(option.default, str) and not option.metadata]
@@ -46,8 +46,8 @@ def test_a_whole_number_is_not_rounded(name, value):
 @pytest.mark.parametrize("name", NUMBERS)
 def test_option_bounds_are_inclusive(name):
     low, high = conf.OPTIONS[name].metadata["at_least"], conf.OPTIONS[name].metadata["at_most"]
-    to_type = type(conf.OPTIONS[name].default)
-    for value in (low, high, conf.OPTIONS[name].default):
+    to_type, default = (int if name in WHOLE else float), conf.OPTIONS[name].default
+    for value in (low, high, low if default == "auto" else default):
         assert conf.parse(name, to_type(value)) == value
         assert conf.parse(name, str(to_type(value))) == value
     with pytest.raises(ValueError, match="must be between"):
@@ -137,17 +137,17 @@ def test_options_that_are_no_dict_are_one_mistake(given):
 
 
 @pytest.mark.parametrize("key", ["concurrency", "Concurrency", "CONCURENCY", "", 5, None, ("CONCURRENCY",)])
-def test_a_key_that_is_no_option_is_refused(key):
+def test_a_key_that_is_no_option_is_reported(key):
     [problem] = conf.find_problems("default", {key: 5}, {})
-    assert problem.kind == "unknown"
+    assert problem.kind == ("misspelled" if key and isinstance(key, str) else "unknown")
     assert problem.where == f"TASKS['default']['OPTIONS'][{key!r}]"
 
 
 def test_the_first_delay_is_not_longer_than_the_longest():
     [problem] = problems(backoff_base_seconds=10, backoff_cap_seconds=5)
     assert problem.kind == "conflict"
-    [problem] = problems(backoff_base_seconds=301)
-    assert problem.message == "is 301, but must not be larger than BACKOFF_CAP_SECONDS, which is 300."
+    [problem] = problems(backoff_base_seconds=3601)
+    assert problem.message == "is 3601, but must not be larger than BACKOFF_CAP_SECONDS, which is 3600."
 
 
 def test_all_errors_are_reported_at_once():

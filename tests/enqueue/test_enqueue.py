@@ -1291,7 +1291,7 @@ def test_the_channel_of_any_alias_is_heard(sessions, alias):
     listener = notify.Listener(one.connection, alias)
     other.connection.execute("SELECT pg_notify(%s, %s)", [notify.channel(alias), "mail"])
     assert select([one.connection], [], [], 20)[0]
-    assert listener.heard() == ["mail"]
+    assert listener.read_notified_queues() == ["mail"]
 
 
 @pytest.mark.parametrize("hours", [-23.75, 15.5, 22.75])

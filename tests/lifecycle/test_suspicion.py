@@ -96,7 +96,7 @@ def test_a_revived_task_is_a_suspect_again_after_its_next_loss():
 def room_after(count, monkeypatch, *, available):
     monkeypatch.setattr(memory, "available", lambda: available)
     monkeypatch.setattr(memory, "resident", lambda: 100)
-    suspects = Suspects(5, Mock(extra_slots=0, starter=Mock(is_forking=False)))
+    suspects = Suspects(5, Mock(extra_slots=0, starter=Mock(is_forking=False)), Mock())
     for _ in range(count):
         suspects.add(run := Mock(claim=Mock(suspicion=FIRST)))
         suspects.isolate(run)
@@ -112,7 +112,7 @@ def test_a_worker_starts_only_the_children_that_fit_into_its_memory(monkeypatch,
 
 
 def test_worker_at_its_suspect_limit_still_claims_cleared_tasks():
-    suspects = Suspects(1, Mock(extra_slots=0, starter=Mock(is_forking=False)))
+    suspects = Suspects(1, Mock(extra_slots=0, starter=Mock(is_forking=False)), Mock())
     suspects.add(run := Mock(claim=Mock(suspicion=FIRST)))
     suspects.isolate(run)
     _, cleared = a_task(lost=1), a_task(lost=1, metadata=cleared_at(1))

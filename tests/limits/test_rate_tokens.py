@@ -193,30 +193,29 @@ ALL = Limit(2, name="all")
 
 
 @pytest.mark.parametrize(
-    ("limits", "old", "new"),
+    ("limits", "throttled"),
     [
-        ([ALL, FAIR], "fair", "all"),
-        ([FAIR], "fair", "fair"),
-        ([ALL, EACH], "each", "each"),
-        ([ALL, EACH, FAIR], "each fair", "each"),
-        ([ALL, EACH, FAIR, API], API.name, API.name),
+        ([ALL, FAIR], "all"),
+        ([FAIR], "fair"),
+        ([ALL, EACH], "each"),
+        ([ALL, EACH, FAIR], "each"),
+        ([ALL, EACH, FAIR, API], API.name),
     ],
 )
-def test_a_throttle_prefers_rates_then_numbers_then_keys(limits, old, new):
-    assert (throttled_names(limits), throttled_names(limits, prefer_numbered=True)) == (old, new)
+def test_a_throttle_prefers_rates_then_numbers_then_keys(limits, throttled):
+    assert throttled_names(limits) == throttled
 
 
-@pytest.mark.parametrize("prefer_numbered", [False, True])
 @pytest.mark.parametrize("per", [None, "customer"])
-def test_a_breaker_is_throttled_only_if_the_task_has_no_other_limit(per, prefer_numbered):
+def test_a_breaker_is_throttled_only_if_the_task_has_no_other_limit(per):
     breaker = Breaker(on=ConnectionError, per=per, name="breaker")
     for other in ALL, EACH, FAIR, API:
-        assert throttled_names([breaker, other], prefer_numbered=prefer_numbered) == other.name
-    assert throttled_names([breaker], prefer_numbered=prefer_numbered) == "breaker"
+        assert throttled_names([breaker, other]) == other.name
+    assert throttled_names([breaker]) == "breaker"
 
 
-def throttled_names(limits, **options):
-    keys = rate_tokens.keys_to_throttle(limits, "".join(f"{limit.name}\n" for limit in limits), **options)
+def throttled_names(limits):
+    keys = rate_tokens.keys_to_throttle(limits, "".join(f"{limit.name}\n" for limit in limits))
     return " ".join(keys)
 
 

@@ -96,7 +96,7 @@ def test_a_large_order_is_shipped_with_its_label(tea):
 def test_support_is_notified_of_an_order_without_a_label(tea, monkeypatch):
     monkeypatch.setattr(tasks.CARRIER, "take", Mock(side_effect=Discard("unknown address")))
     orders.place(tea, orders.LARGE, "a@example.com")
-    run_all(queues=[tasks.QUEUE])
+    run_all(queues=[tasks.QUEUE], raise_errors=False)
     assert shipping() == ["DEAD", "HELD", "COMPLETED"]
 
 
@@ -207,7 +207,7 @@ def test_an_order_that_cannot_be_shipped_is_refunded_once(tea, monkeypatch):
     monkeypatch.setattr(tasks.CARRIER, "take", Mock(side_effect=Discard("unknown address")))
     monkeypatch.setattr(bank, "refund", refund := Mock(return_value="refund-1"))
     _, result = place_wholesale(tea, 40)
-    run_all(messages={"paid": None}, replay=True)
+    run_all(messages={"paid": None}, replay=True, raise_errors=False)
     assert "unknown address" in result.wait()
     refund.assert_called_once_with(steps_of(result)["charge"]["id"], key=f"{result.id}:refund")
 
@@ -245,7 +245,7 @@ def test_a_report_counts_what_it_finds_wrong(tea):
 def test_a_report_has_what_the_nightly_report_returned(tea):
     orders.place(tea, 3, "a@example.com")
     fire(tasks.report_sales)
-    run_all(queues=[tasks.QUEUE])
+    run_all(queues=[tasks.QUEUE], raise_errors=False)
     found = report.read(rolled_back=0, killed=None)
     assert (found.orders, found.events, found.sales) == (1, 1, {"orders": 1, "total": 12.0})
 
@@ -341,7 +341,7 @@ def test_there_is_a_task_for_each_button_of_the_admin(db, monkeypatch):
     waiting = [(newsletter, "CANCELED"), (newsletter, "PENDING")]
     open_shop.exhibit()
     assert exhibited() == sorted([(call, "PENDING"), (newsletter, "PENDING"), *waiting])
-    run_all(at=timedelta(hours=1))
+    run_all(at=timedelta(hours=1), raise_errors=False)
     assert exhibited() == sorted([(call, "DEAD"), (newsletter, "COMPLETED"), *waiting])
     assert revive(Task.objects.get(function=call).id)
     run_all()

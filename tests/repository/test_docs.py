@@ -7,6 +7,7 @@ import importlib.util
 import re
 import sys
 import tomllib
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -56,7 +57,14 @@ def test_a_pasted_snippet_keeps_the_other_settings():
     """Only the pages that set a project up, or replace its backend, assign a whole setting."""
     pattern = re.compile(r'^(DHARA[ :][^|]|TASKS[ :][^|]|TASKS\["default"\] \|?=|\S*\["OPTIONS"\] =)', re.MULTILINE)
     pages = {page.stem for page in (ROOT / "docs").rglob("*.md") if pattern.search(page.read_text(encoding="utf-8"))}
-    assert pages == {"quickstart", "django-tasks-db", "wagtail", "shards"}
+    assert pages == {"settings", "sqlite-and-windows", "django-tasks-db", "wagtail", "shards"}
+
+
+def test_a_page_that_extends_a_setting_says_how_to_define_it():
+    texts = {page.stem: page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md")}
+    pages = {name for name, text in texts.items() if re.search(r"^(TASKS\[|DHARA \|=)", text, re.MULTILINE)}
+    linked = {name for name, text in texts.items() if "settings.md#before-the-first-option" in text}
+    assert pages - linked == {"settings", "django-tasks-db"}
 
 
 def test_every_promise_names_quick_tests_that_show_it():
@@ -296,7 +304,7 @@ def test_the_examples_of_events_run(run_page, monkeypatch, capsys):
     page = run_page("topics/events.md", tasks={"charge_card": named("charge_card")})
     sys.modules["shop.orders"].place(SimpleNamespace(pk=7, save=lambda: None))
     failed = page.charge_card.enqueue(-1)
-    run_all()
+    run_all(raise_errors=False)
     assert sorted(result.task.name for result in enqueued()) == [
         "charge_card",
         "reserve",
@@ -315,14 +323,15 @@ def test_the_examples_of_limits_run(run_page):
     assert [result.state for result in run_all()] == ["COMPLETED"] * 3
     assert push.waits_for().endswith("(Their maintenance)")
     page.limits.resume("crm")
-    assert ([result.state for result in run_all()], answers) == (["COMPLETED"], [])
+    assert [result.state for result in run_all()] == ["HELD"], "the answer 429 has throttled the limit"
+    assert ([result.state for result in run_all(at=timedelta(seconds=31))], answers) == (["COMPLETED"], [])
 
 
 def test_the_examples_of_flows_run(run_page):
     names = ("charge_card", "print_label", "ship", "track", "tell_support", "close_import", "import_row")
     page = run_page("topics/flows.md", tasks={name: named(name) for name in names}, feed={"page": {1: [5, 6]}.get})
     last = [page.fulfil(1), page.import_file(2, [1, -1]), page.reship(3), page.tracked, page.import_page.enqueue(1)]
-    run_all()
+    run_all(raise_errors=False)
     assert [result.wait() for result in last] == [1, 2, 3, 7, None]
     assert [result.flow.counts()["COMPLETED"] for result in last] == [3, 2, 2, 2, 4]
 
@@ -350,7 +359,7 @@ def test_the_hook_for_wagtail_lets_only_its_tasks_skip_a_deleted_row(run_page, s
 
         index.__qualname__ = index.__name__ = name.replace(".", "_")
         task(name=name, max_attempts=1)(index).enqueue()
-    assert {each.task.module_path: each.state for each in run_all()} == {
+    assert {each.task.module_path: each.state for each in run_all(raise_errors=False)} == {
         "wagtail.index": "COMPLETED",
         "shop.index": "DEAD",
     }

@@ -19,11 +19,11 @@ MAPPED += ("run/connections", "run/host", "run/processes", "run/threads")
 MAPPED += ("worker", "worker/claim", "worker/control", "worker/lease", "worker/settle")
 #: Folders of tests that are not about one part of the package.
 OTHER_TESTS = {
+    "agreement",
     "app",
     "browser",
     "mutants",
     "chaos",
-    "defaults",
     "localdb",
     "moving",
     "processes",

@@ -202,7 +202,7 @@ def test_a_repeated_import_adds_no_products(importer):
 
 def test_a_bad_row_does_not_block_an_import(importer, client):
     url = importer.start("Tea,cheap", "Milk,1")
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert client.get(url).json().items() >= {"label": "Done, with errors", "failed": 1}.items()
     assert (prices(), states(importer.finish_import)) == ({"Milk": 1}, ["COMPLETED"])
 
@@ -234,7 +234,9 @@ def test_a_429_holds_back_all_requests_and_uses_no_attempt(crm, headers, seconds
         run_all(leave_waiting=True)
     assert crm.put.call_count == 1
     crm.put.return_value = response(200)
-    assert [(result.state, result.attempts) for result in run_all()] == [("COMPLETED", 1)] * 2
+    assert run_all() == []
+    later = timedelta(seconds=seconds + 1)
+    assert [(result.state, result.attempts) for result in run_all(at=later)] == [("COMPLETED", 1)] * 2
 
 
 def test_a_server_error_of_the_api_is_retried(crm):
@@ -354,7 +356,7 @@ def test_a_failing_statement_is_rolled_back_and_does_not_stop_the_others(load, t
 
     monkeypatch.setattr(Statement, "save", save_and_fail)
     fire_all(recipe.start_statements, until=DAY)
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert states(recipe.write_statement) == ["COMPLETED", "DEAD"]
     assert Statement.objects.get().customer == bob
 
@@ -403,7 +405,7 @@ def test_a_payment_between_the_timeout_and_the_cancellation_is_refunded(checkout
     run_all()
     with monkeypatch.context() as patch:
         patch.setattr(Order.objects, "filter", Mock(return_value=Mock(update=Mock(side_effect=OSError))))
-        run_one(include_scheduled=True)
+        run_one(include_scheduled=True, raise_errors=False)
     assert (Order.objects.get().status, len(enqueued()[0].errors)) == ("new", 1)
     pay(checkout)
     run_all(include_scheduled=True)
@@ -452,7 +454,7 @@ def test_a_campaign_stops_when_the_customer_leaves(campaign, leave):
 def test_the_retry_of_a_tip_checks_the_subscription_again(campaign):
     send_mail = sys.modules["shop.tasks"].send_mail = Mock(side_effect=OSError)
     run_all()
-    run_one(include_scheduled=True)
+    run_one(include_scheduled=True, raise_errors=False)
     Customer.objects.update(subscribed=False)
     run_all(include_scheduled=True)
     assert (send_mail.call_count, states()) == (1, ["COMPLETED"])
@@ -483,7 +485,7 @@ def test_a_backfill_continues_after_a_deploy_and_leaves_out_newer_rows(load, tab
 def test_a_backfill_that_died_of_a_bad_row_can_be_retried(load, tables):
     Order.objects.bulk_create([Order(price=3), Order(price=None), Order(price=3)])
     result = load("A backfill of a large table").backfill_totals.enqueue()
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (states(), Order.objects.filter(total=None).count()) == (["DEAD"], 3)
     Order.objects.filter(price=None).update(price=3)
     revive(result)
@@ -515,7 +517,7 @@ def test_a_file_too_large_for_an_argument_is_loaded_and_then_deleted(uploader, t
 
 def test_a_file_that_could_not_be_loaded_is_kept(uploader, tmp_path):
     uploader.upload_prices(post(file=upload("Tea,cheap")))
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert (states(), len([*tmp_path.glob("uploads/*")])) == (["DEAD", "HELD"], 1)
 
 
@@ -653,7 +655,7 @@ def broken_stream(question):
 def test_a_retry_replaces_a_partial_answer(chat, pieces):
     assert chat.read() == {"text": "", "state": "PENDING", "finished": False}
     chat.llm.stream.side_effect = [broken_stream("Why?"), pieces]
-    run_one()
+    run_one(raise_errors=False)
     assert chat.read() == {"text": "Well, ", "state": "PENDING", "finished": False}
     run_all(include_scheduled=True)
     assert chat.read() == {"text": "".join(pieces), "state": "COMPLETED", "finished": True}
@@ -661,7 +663,7 @@ def test_a_retry_replaces_a_partial_answer(chat, pieces):
 
 def test_polling_ends_if_an_answer_fails(chat):
     chat.llm.stream = broken_stream
-    run_all(include_scheduled=True)
+    run_all(include_scheduled=True, raise_errors=False)
     assert chat.read() == {"text": "Well, ", "state": "DEAD", "finished": True}
 
 

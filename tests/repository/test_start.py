@@ -18,7 +18,7 @@ AT_START = {
     "": "apps backend compat durations errors hooks humanize lazy results signals states",
     "admin": "entries registration",
     "checks": "settings",
-    "conf": "cores defaults options project routes shards",
+    "conf": "cores default_backend options problems project routes shards values",
     "database": "blocking direct link_sql locking notify ownership prepared sql views",
     "encoding": "annotations calls ids jsonb ordered payload stored_options restore snapshots tracebacks typed",
     "flows": "groups inputs operations tally",

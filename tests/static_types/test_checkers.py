@@ -41,10 +41,10 @@ def project(tmp_path_factory):
         for example in EXAMPLE.finditer(text):
             line = text.count("\n", 0, example.start()) + 1
             (folder / f"{name}_{line}.py").write_text(to_module(textwrap.dedent(example[1])), encoding="utf-8")
-    # A reader puts the settings of all pages into one module, after those of the quickstart.
+    # A reader puts the settings of all pages into one module, after the definitions.
     examples = [example for page in PAGES for example in EXAMPLE.findall(page.read_text(encoding="utf-8"))]
-    quickstart = EXAMPLE.findall((ROOT / "docs/tutorial/quickstart.md").read_text(encoding="utf-8"))
-    settings = [example for example in quickstart if "DharaBackend" in example]
+    reference = EXAMPLE.findall((ROOT / "docs/reference/settings.md").read_text(encoding="utf-8"))
+    settings = [example for example in reference if "DharaBackend" in example]
     settings += [example for example in examples if example.startswith('TASKS["default"]["OPTIONS"] |=')]
     (folder / "all_settings.py").write_text(to_module("".join(settings)), encoding="utf-8")
     assert len(list(folder.glob("docs_*.py"))) > 50

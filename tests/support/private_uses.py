@@ -19,7 +19,7 @@ PACKAGE = Path(django_dhara.__file__).parent
 #: Names with an underscore, and attributes that may be set, that the documentation of Django or Python describes.
 DOCUMENTED_NAMES = """
     _meta _state _base_manager _default_manager _asdict _field_defaults _fields _make _replace
-    _current_frames _exit _getframe atexit= name=
+    _current_frames _exit _getframe atexit= name= TASKS=
 """
 #: The package's own private names, and its patches of its own objects or of Celery, which is not covered here.
 OWN_NAMES = """

@@ -35,13 +35,13 @@ def test_several_wakeups_during_one_wait_write_to_the_pipe_once(waker):
     def end_three_runs():
         for _ in range(3):
             waker.wake()
-        return True
+        return NOW
 
-    waker.wait(0, None, end_three_runs)
+    waker.sleep_until(end_three_runs)
     assert unread_bytes(waker) == 1
 
 
 def test_a_wakeup_does_not_cut_the_next_wait_short(waker):
-    waker.wait(0, None, waker.wake)
+    waker.sleep_until(lambda: waker.wake() or 0)
     waker.wake()
     assert unread_bytes(waker) == 0
