@@ -35,7 +35,7 @@ class DharaConfig(AppConfig):
         from django_dhara.mail import checks as mail_checks
         from django_dhara.telemetry import counters, log_receivers
 
-        pre_migrate.connect(_protect_other_apps, sender=self)
+        pre_migrate.connect(_guard_going_back, sender=self)
         checks.install()
         mail_checks.install()
         log_receivers.install()
@@ -46,10 +46,12 @@ class DharaConfig(AppConfig):
             shared.install()
 
 
-def _protect_other_apps(plan: Any = None, **kwargs: Any) -> None:
-    from django_dhara.management.migration_history import refuse_to_unapply_dependents
+def _guard_going_back(using: str, plan: Any = None, **kwargs: Any) -> None:
+    from django_dhara.management import migration_history
 
-    refuse_to_unapply_dependents([migration for migration, is_backwards in plan or () if is_backwards])
+    backwards = [migration for migration, is_backwards in plan or () if is_backwards]
+    migration_history.refuse_to_unapply_dependents(backwards)
+    migration_history.refuse_to_leave_tasks_to_version_1(backwards, using)
 
 
 def _opt_out_of_query_caches() -> None:

@@ -30,7 +30,8 @@ def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iter
             report, is_first = compare(execute, backend.alias, options, backends if is_first else ()), False
         except (DatabaseError, sql.TooSlow) as error:
             message = f"The waiting tasks could not be compared with the code: {error.__cause__ or error}"
-            yield Warning(message.splitlines()[0], hint="Run the check again.", obj=place, id="dhara.W024")
+            advice = "; run `manage.py migrate` first." * sql.is_not_migrated(error)
+            yield Warning(message.splitlines()[0] + advice, hint="Run the check again.", obj=place, id="dhara.W024")
             continue
         yield from _report(report.mismatches.values(), place)
         if gaps := "; ".join(report.gaps):

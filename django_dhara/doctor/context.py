@@ -136,11 +136,6 @@ class DatabaseContext:
             applied_names = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
         return [name for name in schema.migration_names() if name not in applied_names]
 
-    @property
-    def needs_migration(self) -> bool:
-        """Whether the tables are too old for this version."""
-        return any(name <= schema.REQUIRED_MIGRATION for name in self.unapplied)
-
     def backend_contexts(self) -> list[BackendContext]:
         """Return a context for each backend in this database."""
         return [BackendContext(self, backend) for backend in self.backends]

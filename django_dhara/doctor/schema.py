@@ -18,25 +18,18 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_l
 #: SQL for the OIDs of the models' tables. A missing table gives NULL.
 _TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
-REQUIRED_UNAPPLIED = ProblemType(
+UNAPPLIED = ProblemType(
     "dhara.D030", Severity.ERROR,
-    "Required migrations are not applied",
+    "Migrations are not applied",
     "Workers on this version will not run any tasks until these migrations are applied. Until then, the doctor "
     "skips its checks of tasks, schedules and workers.",
-    "manage.py dhara_migrate --database {database}",
-)  # fmt: skip
-UNAPPLIED = ProblemType(
-    "dhara.D031", Severity.WARNING,
-    "Migrations are not applied",
-    "Workers can run without these migrations, but this version's admin pages and commands may fail.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 
 
 def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
     if names := case.unapplied:
-        problem_type = REQUIRED_UNAPPLIED if case.needs_migration else UNAPPLIED
-        yield problem_type.finding(f"{format_list(names)} not applied", database=case.database, migrations=names)
+        yield UNAPPLIED.finding(f"{format_list(names)} not applied", database=case.database, migrations=names)
 
 
 CITUS_TABLES = ProblemType(
@@ -338,7 +331,8 @@ def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
         yield REFERENCED.finding(f"{row.name} of {row.table}", table=row.table, name=row.name)
     for row in case.rows("""
         SELECT tgname AS name, tgrelid::regclass::text AS table FROM pg_trigger
-        WHERE tgrelid = to_regclass('dhara_task') AND NOT tgisinternal AND tgenabled <> 'D'"""):
+        WHERE tgrelid = to_regclass('dhara_task') AND NOT tgisinternal AND tgenabled <> 'D'
+          AND tgname <> 'dhara_refuse_old_worker'"""):
         yield TRIGGER.finding(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 

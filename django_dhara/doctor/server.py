@@ -283,7 +283,7 @@ ASYNC_CONNECTIONS = ProblemType(
 
 
 def check_async_connections(case: DatabaseContext) -> Iterator[Finding]:
-    if not case.session.is_private or case.needs_migration:
+    if not case.session.is_private or case.unapplied:
         return
     workers = [counts for backend in case.backend_contexts() for counts in _count_worker_connections(backend)]
     for_others, for_coroutines = map(sum, zip(*workers, strict=True))

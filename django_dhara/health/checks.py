@@ -57,7 +57,7 @@ def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
     yield CheckResult("database", not is_standby, reason)
     problem = current.find_migration_problem(execute, alias)
-    reason = problem or "all required migrations are applied"
+    reason = problem or "all migrations are applied"
     yield CheckResult("migrations", not problem, f"migrations of database '{alias}': {reason}")
 
 

@@ -8,12 +8,13 @@ from operator import attrgetter
 from typing import Any
 from uuid import UUID
 
+from django_dhara.database.schema import TABLE_FORMAT
 from django_dhara.database.sql import Execute, array
 from django_dhara.tasks.rows import NewTask as NewTask  # noqa: PLC0414
 
 _INSERT_INTO = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,
-                        idempotency_key, max_attempts, timeout, metadata, state, enqueued_at)
+                        idempotency_key, max_attempts, timeout, metadata, table_format, state, enqueued_at)
 """
 _SKIP_DUPLICATE_KEYS = """
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
@@ -24,15 +25,17 @@ _INSERT_ONE = f"""{_INSERT_INTO}
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
         coalesce(%(run_at)s::timestamptz,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
-        %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
+        %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s,
+        {TABLE_FORMAT}, 'PENDING', statement_timestamp())
 {_SKIP_DUPLICATE_KEYS}"""
 #: Inserts a task with no idempotency key or start time, which is the most common case. Omitting the unused
 #: values and clauses, and spelling out the defaults, makes the statement faster to parse.
-INSERT_PLAIN = """
+INSERT_PLAIN = f"""
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout, metadata,
-                        state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
+                        table_format, state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s, %(payload)s, %(max_attempts)s,
-        %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp(), statement_timestamp(), 0, 0, 0, 0, '0')
+        %(timeout)s, %(metadata)s, {TABLE_FORMAT}, 'PENDING', statement_timestamp(), statement_timestamp(),
+        0, 0, 0, 0, '0')
 RETURNING enqueued_at
 """
 _ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
@@ -43,7 +46,7 @@ INSERT_CALLS = f"""{_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.priority,
        coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
        call.payload, call.hash, call.key, call.max_attempts, call.timeout, call.metadata,
-       'PENDING', statement_timestamp()
+       {TABLE_FORMAT}, 'PENDING', statement_timestamp()
 FROM unnest({_ARRAYS})
      AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
 """
@@ -59,7 +62,7 @@ SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(qu
        coalesce(%(run_at)s::timestamptz,
                 statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
        string_to_table(%(payload)s, chr(10))::jsonb, NULL, NULL, %(max_attempts)s, %(timeout)s::float8,
-       %(metadata)s::jsonb, 'PENDING', statement_timestamp())
+       %(metadata)s::jsonb, {TABLE_FORMAT}, 'PENDING', statement_timestamp())
 SELECT statement_timestamp()"""
 _TYPES = (
     *("uuid[]", "text[]", "text[]", "smallint[]", "timestamptz[]", "float8[]", "text[]::jsonb[]", "bytea[]", "text[]"),
@@ -95,7 +98,7 @@ def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
     return f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
 SELECT backend, parent, id, function, queue, priority,
        coalesce(run_at, {now} + make_interval(secs => coalesce(delay, 0))) + {stall_mark_sql(now)},
-       payload, hash, key, max_attempts, timeout, metadata,
+       payload, hash, key, max_attempts, timeout, metadata, {TABLE_FORMAT},
        CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END, {now},
        line, awaits, coalesce(expires_at, {now} + make_interval(secs => expires_in))
 FROM ({source}) AS new_task"""

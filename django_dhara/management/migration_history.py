@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.core.management.base import CommandError
-from django.db import migrations
+from django.db import migrations, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
@@ -22,7 +22,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
 
 from django_dhara.management import migration_digest
-from django_dhara.models import AppliedMigration
+from django_dhara.models import AppliedMigration, Task
 
 #: Dhara's own migrations that were rewritten after their release without changing their effect on the database. This
 #: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
@@ -93,6 +93,24 @@ def refuse_to_unapply_dependents(backwards: Collection[migrations.Migration]) ->
             f"This would also unapply {', '.join(sorted(map(str, others)))}, which can delete your own data. Nothing "
             f"was changed. To keep them, remove 'dhara' from the dependencies of {', '.join(map(str, causes))}. "
             "To unapply them, migrate their apps back first."
+        )
+
+
+def refuse_to_leave_tasks_to_version_1(backwards: Collection[migrations.Migration], database: str) -> None:
+    """Stop `migrate` from going back to tables on which workers of 1.x would run the tasks of this version.
+
+    Raises:
+        CommandError: the tables would be kept, and such tasks could still run or be revived.
+    """
+    ours = [migration for migration in backwards if migration.app_label == "dhara"]
+    drops_tables = any(not migration.dependencies for migration in ours)
+    if drops_tables or all(migration.name != "0031_table_format" for migration in ours):
+        return
+    tasks = Task.objects.using(database).filter(table_format__isnull=False).exclude(state="COMPLETED")
+    if router.allow_migrate_model(database, Task) and (count := tasks.count()):
+        raise CommandError(
+            f"Dhara 2 has enqueued {count} task(s) that are not COMPLETED, which workers of Dhara 1 must not run. "
+            "Nothing was changed. Let such tasks complete, or cancel and delete them."
         )
 
 

@@ -199,6 +199,11 @@ class Task(models.Model):
     reason = models.CharField(
         null=True, help_text="Why the task was canceled automatically. Null if a user canceled it."
     )
+    # Every INSERT names this column. So no task can be enqueued before the migration that keeps workers of 1.x from
+    # running it.
+    table_format = models.SmallIntegerField(
+        null=True, help_text="The table format of the version that wrote the row. Null before 7."
+    )
 
     objects = TaskManager()
 

@@ -224,11 +224,11 @@ _COPY = f"""/* dhara:copy */
 WITH {_held_cte(_IS_REVIVABLE, "*")},
 copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
-                        timeout, metadata, parent_id, enqueued_at, run_at, state, line, awaits)
+                        timeout, metadata, parent_id, enqueued_at, run_at, state, line, awaits, table_format)
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {COPY_KEY.format(task="held")},
        max_attempts, timeout, {_revived_metadata_sql("held")}, held.id, statement_timestamp(),
        statement_timestamp() + {stall_mark_sql("statement_timestamp()")},
-       {_WAITING_STATE}, line, awaits
+       {_WAITING_STATE}, line, awaits, held.table_format
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id, parent_id, backend, queue

@@ -22,7 +22,7 @@ from fnmatch import fnmatchcase
 from math import ceil, log2
 from typing import Any, Literal, NamedTuple, NoReturn
 
-from django.db import Error, InterfaceError, ProgrammingError, connections
+from django.db import Error, InterfaceError, connections
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.errors import QueryCanceled
 
@@ -37,7 +37,6 @@ from django_dhara.encoding.restore import BATCH, RowKey, restore
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
 from django_dhara.models.tasks import AWAITING, IN_LINE, SUSPECTED, WAITING
-from django_dhara.stats.current import find_migration_problem
 from django_dhara.tasks import positions, registry
 from django_dhara.tasks.arguments import value_checks
 
@@ -125,18 +124,15 @@ _HAS_TASK_TABLE = "/* dhara:compare_tables */ SELECT to_regclass('dhara_task') I
 def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
     """Find the tasks and schedules that this code cannot run. `execute` must limit each query to `QUERY_SECONDS`.
 
+    A deploy calls this before it migrates, so the queries use only columns that the previous release has.
+
     Args:
         backends: all of the project's backends, to also find the calls of other aliases. Do that once per database.
-
-    Raises:
-        ProgrammingError: the tables are too old for this version.
     """
     report = Report()
     [[has_task_table]] = execute(_HAS_TASK_TABLE, {})
     if not has_task_table:  # a project's first deploy runs the check before `migrate`
         return report
-    if problem := find_migration_problem(execute, options.database):
-        raise ProgrammingError(f"migrations are {problem}")
     registry.importable()  # so that a broken module is not blamed on the first function
     for source in (_TASKS, _SCHEDULES):
         (comparison := _Comparison(execute, backend, options, source, report)).run()

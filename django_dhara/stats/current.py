@@ -57,7 +57,8 @@ def read_time(execute: sql.Execute) -> datetime:
 def find_migration_problem(execute: sql.Execute, alias: str) -> str | None:
     """If the tables are too old for this version, return the missing migrations and the command that applies them."""
     names = missing_migrations(execute)
-    return f"missing: {', '.join(names)}; run `manage.py migrate --database {alias}`" if names else None
+    listed = ", ".join(names) if len(names) <= 3 else f"{names[0]} and {len(names) - 1} more"
+    return f"missing: {listed}; run `manage.py migrate --database {alias}`" if names else None
 
 
 class StatusCounts(NamedTuple):

@@ -15,7 +15,7 @@ from enum import IntEnum
 from functools import cached_property, partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import psycopg
 from django.dispatch import Signal
@@ -117,7 +117,7 @@ class Worker:
         starter: ChildStarter | None = None,
     ) -> None:
         private_apis.check(options)
-        self.id: UUID = uuid4()
+        self.id: UUID = registration.new_worker_id()
         self.backend, self.options, self.wanted = backend, options, wanted
         self.registration = registration.Registration(self.id, name, options, wanted)
         #: The heartbeat file, which lets health probes check that the control loop is alive.

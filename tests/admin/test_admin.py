@@ -489,7 +489,7 @@ def test_the_worker_list_shows_status_and_running_tasks(frozen_clock, client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
-    line = "w1 box7:4711 0.1.0, up 2 h ✓ Alive last seen 4 s ago email, default 1/10 send(1) 9 s ago 0 runs –"
+    line = "w1 box7:4711 2.1.0, up 2 h ✓ Alive last seen 4 s ago email, default 1/10 send(1) 9 s ago 0 runs –"
     assert line in shown(response)
     assert page_of(task) in response.content.decode()
     assert "send(1)" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))

@@ -380,7 +380,7 @@ def test_a_worker_is_shown_by_name_and_by_process_if_that_differs(client):
 def test_the_uptime_of_a_lost_worker_ends_at_its_last_heartbeat(client):
     a_worker(started_at=ago(4000), heartbeat_at=ago(400))
     assert "was up 1 h" in shown(client.get(WORKERS, {"status": "lost"}))
-    assert "0.1.0, up" not in shown(client.get(WORKERS, {"status": "lost"}))
+    assert "2.1.0, up" not in shown(client.get(WORKERS, {"status": "lost"}))
 
 
 def test_overview_links_list_exactly_the_workers_that_it_mentions(client):

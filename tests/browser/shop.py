@@ -28,7 +28,7 @@ smtplib.SMTPRecipientsRefused: {'a@example.org': (451, b'4.7.1 Try again later')
 @pytest.fixture
 def shop(transactional_db):
     """An afternoon in a shop: tasks in every state, workers alive and late, one task dead after five attempts."""
-    values = {"backend": "default", "version": "1.0.0", "concurrency": 10, "lease_seconds": 30.0}
+    values = {"backend": "default", "version": "2.0.0", "concurrency": 10, "lease_seconds": 30.0}
     Worker.objects.create(
         id=WORKER,
         name="box7-4711",

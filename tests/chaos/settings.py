@@ -3,7 +3,7 @@
 import os
 
 from example_project.settings import *  # noqa: F403
-from example_project.settings import DATABASES, INSTALLED_APPS, TASKS
+from example_project.settings import DATABASES, INSTALLED_APPS
 
 DEBUG = False
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.chaos.app"]
@@ -11,6 +11,7 @@ DATABASES["default"].setdefault("OPTIONS", {})["application_name"] = f"chaos {os
 DATABASES["default"]["OPTIONS"].setdefault("connect_timeout", 3)
 DATABASES["default"]["CONN_MAX_AGE"] = int(os.environ.get("CHAOS_CONN_MAX_AGE", "60"))
 DATABASES["default"]["DISABLE_SERVER_SIDE_CURSORS"] = True
+TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
 TASKS["default"]["OPTIONS"] = {"BACKOFF_BASE_SECONDS": 0.2, "BACKOFF_CAP_SECONDS": 2.0, "DRAIN_SECONDS": 3.0}
 LOGGING = {
     "version": 1,

@@ -377,17 +377,13 @@ def test_the_functions_of_another_codebase_can_be_left_out(settings):
     assert ["shop.tasks.gone" in message for message in check()] == [True]
 
 
-def test_older_tables_must_be_migrated_but_a_database_without_tables_passes():
+def test_tables_that_lack_a_column_must_be_migrated_but_a_database_without_tables_passes():
     a_task(function="shop.tasks.gone")
-    connection.cursor().execute("DELETE FROM django_migrations WHERE app = 'dhara' AND name > '0005'")
-    assert re.search(r"(?s)W024.*migrate", check()[0])  # an error would stop `migrate` itself
+    connection.cursor().execute("ALTER TABLE dhara_task DROP payload")
+    # An error would stop `migrate` itself.
+    assert re.search(r"(?s)W024.*could not be compared with the code: column.*migrate", check()[0])
     connection.cursor().execute("DROP TABLE dhara_task")
     assert check() == []
-
-
-def test_warns_if_the_tasks_cannot_be_read():
-    connection.cursor().execute("ALTER TABLE dhara_task DROP payload")
-    assert check()[0].startswith("(dhara.W024) The waiting tasks could not be compared with the code: column")
 
 
 @pytest.mark.django_db(transaction=True)

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
 WORKER = """INSERT INTO dhara_worker
     (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, lease_seconds)
-    VALUES (gen_random_uuid(), 'default', 'one', 'here', 1, '1.0.0', '{queues}', '[]', 10, 30)"""
+    VALUES (gen_random_uuid(), 'default', 'one', 'here', 1, '2.0.0', '{queues}', '[]', 10, 30)"""
 
 
 @pytest.mark.usefixtures("stranger")

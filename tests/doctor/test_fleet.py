@@ -33,7 +33,7 @@ def test_finds_a_live_worker_among_1500_killed_ones(patient, frozen_patient, wor
     worker(name="zeta")
     patient.does(
         "INSERT INTO dhara_worker (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, "
-        "lease_seconds, heartbeat_at, started_at) SELECT gen_random_uuid(), 'default', 'killed', 'here', 1, '0.1.0', "
+        "lease_seconds, heartbeat_at, started_at) SELECT gen_random_uuid(), 'default', 'killed', 'here', 1, '2.1.0', "
         "'[]', '[]', 5, 30, now() - interval '30 min', now() - interval '2 h' FROM generate_series(1, 1500)"
     )
     behind, late = patient.findings()
@@ -83,18 +83,18 @@ def test_reports_child_processes_that_do_not_start(patient, frozen_patient, work
 
 def test_reports_mixed_worker_versions_long_after_a_deploy(patient, frozen_patient, worker):
     patient.options["ASYNC_CONNECTIONS"] = 10  # three workers could otherwise use up the connections
-    worker(name="old", version="0.0.9", age=90_000)
+    worker(name="old", version="2.0.9", age=90_000)
     worker(name="new", age=60)
     assert patient.is_well()
     worker(name="newer", age=7200)
     finding = patient.has("dhara.D072")
-    assert finding.what == "1 of 0.0.9, 2 of 0.1.0, for 2 h"
+    assert finding.what == "1 of 2.0.9, 2 of 2.1.0, for 2 h"
     assert finding.do == "Replace the older workers: old."
 
 
 def test_versions_are_compared_as_numbers(patient, frozen_patient, worker):
-    worker(name="old", version="0.9.0", age=90_000)
-    worker(name="new", version="0.10.0", age=7200)
+    worker(name="old", version="2.9.0", age=90_000)
+    worker(name="new", version="2.10.0", age=7200)
     assert patient.has("dhara.D072").do == "Replace the older workers: old."
 
 

@@ -48,11 +48,10 @@ def test_reports_a_missing_table(patient):
     assert "sqlmigrate" in finding.do
 
 
-@pytest.mark.parametrize(("migration", "id_"), [("0001_initial", "dhara.D030"), ("0013_time_checks", "dhara.D031")])
-def test_reports_unapplied_migrations(patient, monkeypatch, migration, id_):
-    monkeypatch.setattr("django_dhara.database.schema.REQUIRED_MIGRATION", "0012_schedule_owners")
+@pytest.mark.parametrize("migration", ["0001_initial", "0031_table_format"])
+def test_reports_unapplied_migrations(patient, migration):
     patient.does(f"UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name = '{migration}'")
-    finding = patient.has(id_)
+    finding = patient.has("dhara.D030")
     assert finding.what == f"{migration} not applied"
     assert finding.do == "manage.py dhara_migrate --database patient"
 

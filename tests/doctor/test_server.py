@@ -192,7 +192,7 @@ def test_reports_a_missing_idle_transaction_timeout(patient):
 
 WORKER = """INSERT INTO dhara_worker
     (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, lease_seconds)
-    VALUES (gen_random_uuid(), 'default', 'big', 'here', 1, '0.1.0', '[]', '[]', 900, 30)"""
+    VALUES (gen_random_uuid(), 'default', 'big', 'here', 1, '2.1.0', '[]', '[]', 900, 30)"""
 
 
 def test_reports_workers_that_may_exceed_the_connection_limit(patient):

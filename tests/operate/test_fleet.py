@@ -20,7 +20,7 @@ pytestmark = pytest.mark.oldest
 
 
 def a_worker(**columns):
-    values = {"backend": "default", "name": "w1", "host": "box7", "pid": 4711, "version": "0.1.0"}
+    values = {"backend": "default", "name": "w1", "host": "box7", "pid": 4711, "version": "2.1.0"}
     values |= {"concurrency": 10, "lease_seconds": 30.0}
     return Worker.objects.create(**{**values, **columns})
 

@@ -34,7 +34,7 @@ def is_fresh(path, seconds):
 def test_health_answers_in_one_line(crew):
     assert ask(crew) == (
         0,
-        "ok: database 'default' is reachable; migrations of database 'default': all required migrations are applied",
+        "ok: database 'default' is reachable; migrations of database 'default': all migrations are applied",
     )
     code, line = ask(crew, "--worker", "--format", "json")
     assert code == 1

@@ -45,6 +45,5 @@ def test_every_fixture_exists():
 
 def test_the_table_formats_are_those_of_the_upgrade_tests():
     commits = re.findall(r"^\| \d+ \|.*commit (\w+) \|", CONTRIBUTING, re.MULTILINE)
-    tested = versions.FIRST, versions.SECOND, versions.THIRD, versions.FOURTH, versions.FIFTH
-    assert [commit[:7] for commit in commits] == [commit[:7] for commit in tested]
+    assert [commit[:7] for commit in commits] == [commit[:7] for commit in versions.FORMATS]
     assert f"The previous release is {versions.previous()[:8]}." in CONTRIBUTING

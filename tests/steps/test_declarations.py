@@ -12,7 +12,6 @@ from django_dhara import revive, send
 from django_dhara.errors import Discard, Snooze, StepError, Suspended, TaskFailed, WaitTimeout
 from django_dhara.hooks import Hook
 from django_dhara.models import Step
-from django_dhara.steps.inference import unwinding
 from django_dhara.steps.running import step_failures
 from django_dhara.testing import make_context, run_all, simulate_cancel, simulate_shutdown
 from tests.app.models import Book

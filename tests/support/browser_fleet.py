@@ -30,12 +30,12 @@ def fleet(transactional_db):
     a_crew()
     Worker.objects.update(queues=["email", "default", "images", "reports"], memory_bytes=187_000_000)
     for pid, columns in {
-        21: {"draining_at": ago(9), "version": "0.1.9"},
+        21: {"draining_at": ago(9), "version": "2.1.9"},
         22: {"heartbeat_at": ago(45)},
         23: {"heartbeat_at": ago(90_00)},
         24: {"stopped_at": ago(600), "heartbeat_at": ago(610)},
     }.items():
-        values = {"backend": "default", "version": "0.2.0", "concurrency": 4, "lease_seconds": 30.0}
+        values = {"backend": "default", "version": "2.2.0", "concurrency": 4, "lease_seconds": 30.0}
         Worker.objects.create(
             **{**values, "name": f"box5-{pid}", "host": "box5", "pid": pid, "queues": ["email"], **columns}
         )

@@ -17,7 +17,7 @@ def an_alias(name, **settings):
         del connections.databases[name]
 
 
-WORKER = {"name": "one", "host": "here", "pid": 1, "version": "0.1.0", "queues": "[]", "exclude_queues": "[]"}
+WORKER = {"name": "one", "host": "here", "pid": 1, "version": "2.1.0", "queues": "[]", "exclude_queues": "[]"}
 WORKER |= {"backend": "default", "concurrency": 5, "lease_seconds": 30}
 
 

@@ -112,7 +112,7 @@ def a_crew():
     """Create workers and tasks for `an_afternoon`: reports are paused, mail has a backlog, and one worker is lost."""
     values = {
         "backend": "default",
-        "version": "0.2.0",
+        "version": "2.2.0",
         "concurrency": 10,
         "lease_seconds": 600.0,
         "started_at": ago(9000),

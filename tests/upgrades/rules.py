@@ -18,7 +18,7 @@ from django.db.models.expressions import Expression, Value
 from django.db.models.fields import NOT_PROVIDED
 from django.db.models.functions import Now
 
-from django_dhara.migrations._operations import AddTimesCheck, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
+from django_dhara.migrations._operations import AddTimesCheck, BriefSQL, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
 
 #: These change no rows and take no lock that blocks reads or writes. ValidateConstraint scans without blocking either.
 #: Deferred SQL only creates the indexes and constraints of new tables, and of added fields, which are checked below.
@@ -27,6 +27,7 @@ HARMLESS = (
     RemoveIndexConcurrently,
     AddTimesCheck,  # sets its own lock timeout of three seconds
     ReplaceCheck,  # also sets its own lock timeout
+    BriefSQL,  # likewise
     KeepHeldTasks,
     RunDeferredSQL,
     ValidateConstraint,

@@ -1,4 +1,4 @@
-"""On tables of formats 1 and 2, each entry point either works or says to run `migrate`."""
+"""On older tables, each entry point either works or says to run `migrate`."""
 
 import re
 from contextlib import contextmanager
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.thorough
 ADVICE = "manage.py migrate"
 
 
-@pytest.fixture(params=["0004_dead_letters", "0011_limits_and_links"], ids=["format 1", "format 2"])
+@pytest.fixture(params=["0004_dead_letters", "0011_limits_and_links", "0029_survey"])
 def old(request, scene):
     """Drop the newer tables and columns for this test's transaction. Return the ids of some rows."""
     models = MigrationLoader(None, replace_migrations=False).project_state(("dhara", request.param)).apps.get_models()
@@ -112,7 +112,7 @@ def test_operations_work_or_ask_to_migrate(old):
         except ProgrammingError as error:
             errors[name] = str(error)
     assert [name for name, message in errors.items() if message.count(ADVICE) != 1] == []
-    assert ("enqueue" in errors, "send" in errors) == (False, True)
+    assert "enqueue" in errors
 
 
 def test_endpoints_work_or_ask_to_migrate(old):

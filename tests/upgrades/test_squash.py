@@ -68,7 +68,7 @@ def test_a_new_database_gets_the_same_schema_in_one_step(migrated):
 
 
 def test_a_new_database_can_go_back_to_the_previous_format_and_forward_again(migrated):
-    catalog, steps = migrated(schema.SQUASHED_MIGRATION, schema.REQUIRED_MIGRATION)
+    catalog, steps = migrated(schema.SQUASHED_MIGRATION, "0022_enqueue_permission")
     assert (steps, catalog) == (schema.migration_names()[22:], migrated()[0])
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.thorough
 
 @pytest.fixture(autouse=True)
 def workers(db):
-    common = {"backend": "default", "host": "here", "version": "1.2", "concurrency": 4, "lease_seconds": 600}
+    common = {"backend": "default", "host": "here", "version": "2.2", "concurrency": 4, "lease_seconds": 600}
     return [Worker.objects.create(name=name, pid=pid, **common) for pid, name in enumerate(["mail-1", "web-1"], 10)]
 
 
