@@ -66,7 +66,8 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     _keep_times(request, context, metadata)
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
-    is_typed = _notes.get_run(context).types is not None
+    run = _notes.get_run(context)
+    is_typed = bool(run.typed_inputs or payload.types_of(run.claim.payload))
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
     _publishing.publish_before_run(task, request, context)
 
