@@ -17,7 +17,7 @@ _OPTIONS = f"%(expressions)s -> '{OPTIONS_KEY}'"
 _SHOWN_OPTIONS = f"""jsonb_strip_nulls(jsonb_build_object(
     'max_lost', {_OPTIONS} -> 'max_lost', 'soft_timeout', {_OPTIONS} -> 'soft_timeout'))"""
 _WITHOUT_NOTES = {
-    # In table formats 3 to 6, type notes come with a message under "ended".
+    # Type notes come with a message under "ended".
     "payload": f"""CASE WHEN jsonb_typeof(%(expressions)s) <> 'object' THEN %(expressions)s
         WHEN %(expressions)s ? 'types' THEN %(expressions)s - 'ended' - 'types' - '{private.KEY}'
         ELSE %(expressions)s - '{private.KEY}' END""",

@@ -68,7 +68,7 @@ def _read_stored(current: CurrentCall, item: schedule_schemas.NewSchedule) -> pa
     try:
         return payload.read(current.stored)
     except PayloadError as error:
-        if item.payload is None or '"types"' in current.stored:
+        if item.payload is None or payload.TYPED_MARK in current.stored:
             raise Problem("invalid", f"The existing schedule is not valid: {error}.", field="payload") from None
     return None
 

@@ -167,10 +167,11 @@ def _get_setup_hint(alias: str, error: DatabaseError) -> str | None:
             f"The task queue requires PostgreSQL, but DATABASES[{alias!r}] uses {connections[alias].display_name}. "
             "Change its ENGINE, or set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias. Or, to develop and test "
             "without PostgreSQL, set TASKS = {'default': {'BACKEND': 'django_dhara.testing.InlineBackend', 'QUEUES': "
-            "[]}}. Functions that change rows, such as cancel() and schedules.set(), need PostgreSQL with any backend."
+            "[], 'OPTIONS': {}}}. Functions that change rows, such as cancel() and schedules.set(), need PostgreSQL "
+            "with any backend."
         )
     if is_not_migrated(error):
-        return f"DATABASES[{alias!r}] is missing django_dhara's tables. {_how_to_migrate(alias)}"
+        return f"DATABASES[{alias!r}] lacks tables or columns of django_dhara. {_how_to_migrate(alias)}"
     return None
 
 

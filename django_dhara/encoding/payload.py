@@ -39,6 +39,11 @@ __all__ = [
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
 
+#: A payload with type notes has this message under "ended". Table formats 3 to 6 recognize the notes by it, and the web
+#: processes of 1.2 must not drop them when they change a call during a deploy.
+TYPED_MARK = "This task has typed arguments, which need a newer django_dhara."
+
+
 class Types(NamedTuple):
     """The type notes of a call's arguments, which record their original Python types; see `typed.py`."""
 
@@ -129,7 +134,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 def followed(text: str) -> str | None:
     """For a task that was enqueued by `@on(task)`, return the id of the triggering task. Otherwise, return None."""
     row = _DECODER.decode(text) if '"ended"' in text else {}
-    return None if is_typed(row) else row.get("ended")  # table formats 3 to 6 have a message there in typed calls
+    return None if is_typed(row) else row.get("ended")
 
 
 def types_of(text: str) -> Types | None:
@@ -148,7 +153,7 @@ def is_typed(stored: Any) -> bool:
 
 
 def without_types(stored: Any) -> Any:
-    """Return an already parsed payload without its type notes. In table formats 3 to 6, they come with "ended"."""
+    """Return an already parsed payload without its type notes and its `TYPED_MARK`."""
     return {key: stored[key] for key in stored if key not in ("ended", "types")} if is_typed(stored) else stored
 
 

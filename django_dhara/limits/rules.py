@@ -39,7 +39,7 @@ class Rule(NamedTuple):
         return self.number is not None and self.seconds is None
 
     def as_json(self) -> dict[str, object]:
-        """The rule identifies its row, which in table formats 2 to 5 has no `give_up_after`."""
+        """Leave out an empty `give_up_after`, so that the rule still matches its row from table formats 2 to 5."""
         return {name: value for name, value in self._asdict().items() if value or name != "give_up_after"}
 
 

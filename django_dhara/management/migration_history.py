@@ -104,13 +104,14 @@ def refuse_to_leave_tasks_to_version_1(backwards: Collection[migrations.Migratio
     """
     ours = [migration for migration in backwards if migration.app_label == "dhara"]
     drops_tables = any(not migration.dependencies for migration in ours)
-    if drops_tables or all(migration.name != "0031_table_format" for migration in ours):
+    if drops_tables or all(migration.name != "0030_refuse_old_workers" for migration in ours):
         return
     tasks = Task.objects.using(database).filter(table_format__isnull=False).exclude(state="COMPLETED")
     if router.allow_migrate_model(database, Task) and (count := tasks.count()):
+        ids = ", ".join(map(str, tasks.order_by("id").values_list("id", flat=True)[:20]))
         raise CommandError(
             f"Dhara 2 has enqueued {count} task(s) that are not COMPLETED, which workers of Dhara 1 must not run. "
-            "Nothing was changed. Let such tasks complete, or cancel and delete them."
+            f"Nothing was changed. Let such tasks complete, or cancel and delete them. The oldest are: {ids}"
         )
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 from django.contrib.postgres import operations as postgres
 from django.core.management import CommandError
-from django.db import migrations, models, router, transaction
+from django.db import migrations, models, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.postgresql.schema import DatabaseSchemaEditor
 
@@ -46,33 +46,18 @@ def _can_pipeline(schema_editor: Any) -> bool:
 
 
 class PostgresSQL(migrations.RunSQL):
-    """SQL about the table of one model; nothing undoes it."""
+    """SQL about the table of one model. By default, nothing undoes it."""
 
-    def __init__(self, sql: str, model_name: str) -> None:
-        super().__init__(sql, migrations.RunSQL.noop, hints={"model_name": model_name})
+    def __init__(self, sql: str, model_name: str, reverse_sql: str = migrations.RunSQL.noop) -> None:
+        super().__init__(sql, reverse_sql, hints={"model_name": model_name})
 
     def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: Any) -> None:
         if schema_editor.connection.vendor == "postgresql":
             super().database_forwards(app_label, schema_editor, *states)
 
-
-class BriefSQL(migrations.RunSQL):
-    """Statements for PostgreSQL that each get a short transaction of their own. They must be safe to run again."""
-
-    def __init__(self, sql: list[Any], reverse_sql: list[Any], model_name: str) -> None:
-        super().__init__(sql, reverse_sql, hints={"model_name": model_name})
-
-    def database_forwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
-        self._run_each(app_label, schema_editor, self.sql)
-
-    def database_backwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
-        self._run_each(app_label, schema_editor, self.reverse_sql)
-
-    def _run_each(self, app_label: str, schema_editor: Any, statements: Any) -> None:
-        connection = schema_editor.connection
-        if connection.vendor == "postgresql" and router.allow_migrate(connection.alias, app_label, **self.hints):
-            for statement in statements:
-                _briefly(schema_editor, statement)
+    def database_backwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: Any) -> None:
+        if schema_editor.connection.vendor == "postgresql":
+            super().database_backwards(app_label, schema_editor, *states)
 
 
 class RunDeferredSQL(migrations.RunSQL):

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.link_sql import RELINK, REOPEN
+from django_dhara.database.schema import TABLE_FORMAT
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.stored_options import (
     AS_PART,
@@ -228,7 +229,7 @@ INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {COPY_KEY.format(task="held")},
        max_attempts, timeout, {_revived_metadata_sql("held")}, held.id, statement_timestamp(),
        statement_timestamp() + {stall_mark_sql("statement_timestamp()")},
-       {_WAITING_STATE}, line, awaits, held.table_format
+       {_WAITING_STATE}, line, awaits, {TABLE_FORMAT}
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id, parent_id, backend, queue

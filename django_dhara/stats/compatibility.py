@@ -156,7 +156,7 @@ WHERE backend <> ALL (%(aliases)s::text[]) GROUP BY 1, 2 ORDER BY 1, 2"""
 _SHAPES = f"""/* dhara:compare_shapes */
 SELECT function, count(*), min(name), positional, keywords, follows, layout, text FROM (
     SELECT function, {{name}} COLLATE "C" AS name, {{layout}} AS layout,
-           payload ? 'ended' AND NOT payload ? 'types' AS follows,  -- in table formats 3 to 6, typed calls have both
+           payload ? 'ended' AND NOT payload ? 'types' AS follows,  -- typed calls have both
            CASE WHEN is_valid THEN jsonb_array_length(payload -> 'args') END AS positional,
            CASE WHEN is_valid THEN jsonb_path_query_array(payload -> 'kwargs', '$.keyvalue().key')::text END
                AS keywords,

@@ -26,6 +26,7 @@ from django_dhara.database import spare_connections
 from django_dhara.database.environment import RECHECK_SECONDS, EnvironmentGuard
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
+from django_dhara.encoding.ids import new_worker_id
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
 from django_dhara.logs import capture
@@ -117,7 +118,7 @@ class Worker:
         starter: ChildStarter | None = None,
     ) -> None:
         private_apis.check(options)
-        self.id: UUID = registration.new_worker_id()
+        self.id: UUID = new_worker_id()
         self.backend, self.options, self.wanted = backend, options, wanted
         self.registration = registration.Registration(self.id, name, options, wanted)
         #: The heartbeat file, which lets health probes check that the control loop is alive.

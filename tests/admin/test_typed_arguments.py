@@ -9,6 +9,7 @@ import pytest
 
 from django_dhara import Topic, cancel, cron, on, publish, revive, schedules
 from django_dhara.database import sql
+from django_dhara.encoding.payload import TYPED_MARK
 from django_dhara.events import topics
 from django_dhara.models import Task
 from django_dhara.operate.transitions import copy_all
@@ -17,7 +18,6 @@ from tests.app.models import Parcel
 from tests.app.typed import Color, Line, describe, echo, untyped
 from tests.support.admin import a_client, shown
 from tests.support.api import Api, a_secret
-from tests.support.stored import TYPED_MARK, mark_typed_payloads
 
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
@@ -36,16 +36,14 @@ def redact(function, payload):
     return payload | HIDDEN
 
 
-@pytest.mark.parametrize(("is_redacting", "is_marked"), [(False, False), (True, False), (False, True)])
-def test_no_page_or_response_shows_type_notes(client, settings, monkeypatch, is_redacting, is_marked):
+@pytest.mark.parametrize("is_redacting", [False, True])
+def test_no_page_or_response_shows_type_notes(client, settings, monkeypatch, is_redacting):
     monkeypatch.setattr(topics, "_subscribers", {})
     monkeypatch.setattr(topics, "_retained_topics", {})
     settings.DHARA = {"REDACT": f"{__name__}.redact"} if is_redacting else {}
     on(topic := Topic("priced", keep=timedelta(days=1)))(untyped)
     [result] = publish(topic, value=VALUE)
     schedule = schedules.set("nightly", cron("@daily"), untyped.bind(value=VALUE))
-    if is_marked:
-        mark_typed_payloads()
     task_page = f"/admin/dhara/task/{result.id}/change/"
     documents = client.get(task_page).context["data"].documents
     assert json.loads(documents[0].body) == (HIDDEN if is_redacting else PLAIN)

@@ -80,5 +80,6 @@ def test_on_sqlite_the_error_names_both_remedies_and_the_second_one_works(projec
     sqlite = SETTINGS.replace("postgresql", "sqlite3").replace("nowhere", ":memory:")
     error = project("-m", "django", "check", settings=sqlite).stderr
     assert ("dhara.E008" in error, "['ENGINE'] to 'django.db.backends.postgresql'" in error) == (True, True)
-    remedy = error[error.index("TASKS = ") : error.index("}}") + 2]
-    assert project("-m", "django", "check", "--fail-level=WARNING", settings=sqlite + remedy).returncode == 0
+    option = '\nTASKS["default"]["OPTIONS"] |= {"MAX_ATTEMPTS": 3}'
+    remedy = error[error.index("TASKS = ") : error.index("}}}") + 3]
+    assert project("-m", "django", "check", "--fail-level=WARNING", settings=sqlite + remedy + option).returncode == 0

@@ -59,6 +59,12 @@ def test_an_unknown_key_is_ignored_with_a_warning(settings, key):
     assert (project.is_admin_function("shop.ship"), redaction.is_redacting()) == (True, False)
 
 
+@pytest.mark.parametrize(("key", "meant"), [("TIMEOUT", "'TIMEOUT_SECONDS'"), ("QUEUES", "TASKS['default']['QUEUES']")])
+def test_the_warning_suggests_what_was_meant(settings, key, meant):
+    settings.TASKS = {"default": BACKEND | {"OPTIONS": {key: 1}}}
+    assert [each.hint for each in run_checks() if each.id == "dhara.W031"] == [f"Remove it, unless you meant {meant}."]
+
+
 @pytest.mark.parametrize(("key", "id_"), [("SOMETHING_ELSE", "W031"), ("ROUTR", "E023"), ("CONCURRENCY", "E023")])
 def test_a_sharded_backend_follows_the_same_rule(settings, key, id_):
     sharded = {"BACKEND": "django_dhara.shards.ShardedBackend", "OPTIONS": {"SHARDS": ["default"], key: ""}}

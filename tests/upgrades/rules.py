@@ -18,7 +18,7 @@ from django.db.models.expressions import Expression, Value
 from django.db.models.fields import NOT_PROVIDED
 from django.db.models.functions import Now
 
-from django_dhara.migrations._operations import AddTimesCheck, BriefSQL, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
+from django_dhara.migrations._operations import AddTimesCheck, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
 
 #: These change no rows and take no lock that blocks reads or writes. ValidateConstraint scans without blocking either.
 #: Deferred SQL only creates the indexes and constraints of new tables, and of added fields, which are checked below.
@@ -27,7 +27,6 @@ HARMLESS = (
     RemoveIndexConcurrently,
     AddTimesCheck,  # sets its own lock timeout of three seconds
     ReplaceCheck,  # also sets its own lock timeout
-    BriefSQL,  # likewise
     KeepHeldTasks,
     RunDeferredSQL,
     ValidateConstraint,
@@ -45,6 +44,8 @@ BRIEF = (
 )
 #: If a long transaction holds a lock, the migration gives up after this timeout and can be run again.
 LOCK_TIMEOUT = re.compile(r"\s*SET LOCAL lock_timeout = '[1-3]s';?\s*", re.IGNORECASE)
+#: A trigger briefly blocks writes, so it needs LOCK_TIMEOUT too.
+TRIGGER = re.compile(r"\s*CREATE (TRIGGER|OR REPLACE FUNCTION) ")
 #: These storage parameters need only SHARE UPDATE EXCLUSIVE.
 TUNING = re.compile(
     r"ALTER TABLE \w+ SET \(((fillfactor|autovacuum_\w+) = [\d.]+(, )?)+\)"
@@ -78,7 +79,7 @@ def _faults(operation: object, patient: bool) -> Iterator[str]:
     if isinstance(operation, migrations.SeparateDatabaseAndState):
         for inner in operation.database_operations:
             yield from _faults(inner, patient)
-    elif isinstance(operation, BRIEF):
+    elif isinstance(operation, BRIEF) or TRIGGER.match(str(getattr(operation, "sql", ""))):
         if patient:
             yield "waits for ACCESS EXCLUSIVE without end: RunSQL(\"SET LOCAL lock_timeout = '3s'\") belongs before it"
     elif not isinstance(operation, HARMLESS):

@@ -5,7 +5,7 @@ from decimal import Decimal
 import pytest
 from django.core.management import CommandError
 
-from django_dhara import Unique, cancel, enqueue_many, revive, schedules
+from django_dhara import Unique, enqueue_many, revive, schedules
 from django_dhara.compat import task_backends
 from django_dhara.testing import enqueued, run_all
 from tests.app import typed
@@ -80,14 +80,15 @@ def test_data_of_each_format_survives_one_migrate(both, crews, database, make_ta
 
 def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):
     migrate(connection, [("dhara", "0011_limits_and_links")])
-    first, made = add.enqueue(1), tables(connection)
-    for function in (render, echo.using(after=first)):
-        held = function.enqueue()
+    made = tables(connection)
+    database.add("add", 1)
+    for columns in {"line": "pdf\n"}, {"awaits": 1}:
+        held = database.add("add", 1, state="HELD", **columns)
         with pytest.raises(CommandError, match=r"1 task.* HELD.*cancel"):
             migrate(connection, BEFORE_HELD)
         assert tables(connection) == made
-        assert cancel(held) == "canceled"
+        database.rows("UPDATE dhara_task SET state = 'CANCELED', finished_at = now() WHERE id = %s RETURNING 1", held)
     migrate(connection, [("dhara", "0010_held_indexes")])
     assert migrate_with_cuts(connection, [("dhara", "0009_held_columns")]) > 4
     migrate(connection, BEFORE_HELD)
-    assert database.rows("SELECT state FROM dhara_task ORDER BY id") == [("PENDING",), ("CANCELED",), ("CANCELED",)]
+    assert database.rows("SELECT state FROM dhara_task ORDER BY 1") == [("CANCELED",), ("CANCELED",), ("PENDING",)]

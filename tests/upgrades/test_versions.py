@@ -1,6 +1,5 @@
 """A deploy from 1.x: the site of the previous version keeps enqueueing, but old workers take no further tasks."""
 
-import signal
 from uuid import UUID
 
 import pytest
@@ -19,13 +18,12 @@ with_each_old_worker = pytest.mark.parametrize(
 @pytest.mark.quick
 def test_the_site_keeps_enqueueing_and_only_new_workers_run_the_tasks(both, crews, database, make_tables):  # C15
     make_tables("present")
-    old = crews["previous"].run("dhara_worker")
+    old = crews["previous"].start()
+    database.rows("DELETE FROM dhara_worker RETURNING 1")  # as after a day without heartbeats
     answers = {version.name: version.enqueue(version.name) for version in both}
     assert len({answer["shared"] for answer in answers.values()}) == 1, "both versions find the same key"
     old.says(REFUSAL)
-    assert (
-        database.value("SELECT count(*) FROM dhara_worker") == database.value("SELECT max(lease) FROM dhara_task") == 0
-    )
+    assert database.value("SELECT max(lease) FROM dhara_task") == 0
     crews["present"].start("--name", "new", DHARA_BACKOFF_BASE_SECONDS=0.1)
     for name, answer in answers.items():
         assert ends(database, answer["COMPLETED"]) == {("COMPLETED", "new")}
@@ -66,8 +64,7 @@ def test_a_live_worker_finishes_its_task_and_claims_no_other(crews, database, ma
 
     restarted = crews["previous"].run("dhara_worker")
     restarted.says(REFUSAL)
-    restarted.signal(signal.SIGTERM)
-    restarted.ends()
+    assert restarted.stop() == 0
     assert [database.task(id_)["lease"] for id_ in waiting] == [0, 0, 0]
     crews["present"].start()
     until(lambda: database.states() == {"COMPLETED"})
@@ -128,10 +125,10 @@ def test_the_previous_version_can_restart_its_containers(crews, make_tables):
 
 def test_going_back_waits_for_the_tasks_of_this_version(both, crews, database, make_tables):
     make_tables("present")
-    both[1].enqueue("new")
+    oldest = min(both[1].enqueue("new")["COMPLETED"])
     old = both[0].enqueue("old")
     refused = crews["present"].run("migrate", "dhara", "0029")
-    assert (refused.ends(), "Let such tasks complete, or cancel and delete them" in refused.log) == (1, True)
+    assert (refused.ends(), f"or cancel and delete them. The oldest are: {oldest}" in refused.log) == (1, True)
     new = crews["present"].start("--queues", "new", DHARA_BACKOFF_BASE_SECONDS=0.1)
     until(lambda: not database.rows("SELECT 1 FROM dhara_task WHERE queue = 'new' AND finished_at IS NULL"))
     assert (new.stop(), crews["present"].run("migrate", "dhara", "0029").ends()) == (0, 1), "some could be revived"
@@ -139,6 +136,37 @@ def test_going_back_waits_for_the_tasks_of_this_version(both, crews, database, m
     assert crews["present"].run("migrate", "dhara", "0029").ends() == 0
     crews["previous"].start("--name", "old", DHARA_BACKOFF_BASE_SECONDS=0.1)
     assert ends(database, old["COMPLETED"]) == {("COMPLETED", "old")}
+
+
+ENQUEUE_TYPED = """
+from decimal import Decimal
+from django_dhara import cancel
+from tests.app.typed import echo
+cancel(echo.enqueue(Decimal("9.90")))
+"""
+REVIVE_TYPED = """
+from django_dhara import revive
+from django_dhara.models import Task
+from tests.app.typed import echo
+print(revive(id_ := str(Task.objects.get().id), arguments={}), echo.get_result(id_).args)
+"""
+
+
+def test_the_previous_version_keeps_the_types_of_a_call_that_it_changes(crews, make_tables):
+    make_tables("present")
+    assert crews["present"].run("shell", "-v0", "-c", ENQUEUE_TYPED).ends() == 0
+    shell = crews["previous"].run("shell", "-v0", "-c", REVIVE_TYPED)
+    assert (shell.ends(), shell.log.strip()) == (0, "True [Decimal('9.90')]")
+
+
+def test_a_migration_that_gets_no_lock_leaves_the_old_workers_at_work(crews, database, make_tables):
+    make_tables("previous")
+    crews["previous"].start()
+    with database.connection.transaction():
+        database.rows("SELECT count(*) FROM dhara_task")
+        assert crews["present"].run("dhara_migrate", "--allow-newer").ends() == 1
+    task = database.add("count", "after")
+    until(lambda: database.states(task) == ["COMPLETED"])
 
 
 def test_removing_dhara_does_not_wait_for_tasks(crews, database, make_tables):

@@ -21,7 +21,7 @@ from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.models import Event, Schedule
 from django_dhara.schedules.slots import parse_slot
 
-#: The annotations that `find_origin()` needs on a task. In table formats 3 to 6, typed calls have "ended" too.
+#: The annotations that `find_origin()` needs on a task. Typed calls have "ended" too.
 ANNOTATIONS = {
     "slot": KeyTransform(SLOT_KEY, "metadata"),
     "is_follower": Q(payload__has_key="ended") & ~Q(payload__has_key="types"),

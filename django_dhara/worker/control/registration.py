@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from time import monotonic
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import psycopg
 
@@ -45,11 +45,6 @@ RETURNING 1
 """
 #: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
-
-
-def new_worker_id() -> UUID:
-    """Return a random UUID of version 8. The trigger of migration 0030 spends time only on claims with version 4."""
-    return UUID(int=uuid4().int ^ (4 ^ 8) << 76)
 
 
 class Registration:
