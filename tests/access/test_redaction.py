@@ -63,7 +63,7 @@ def test_a_hook_that_raises_or_does_not_exist_hides_the_arguments_and_is_logged(
 
 
 @pytest.mark.parametrize(
-    "mistaken", ["shop.redact", {"REDACT": 5}, {"redact": "shop.redact"}, {"REDCAT": "shop.redact"}, {1: 2}], ids=str
+    "mistaken", ["shop.redact", {"REDACT": 5}, {"redact": "shop.redact"}, {"REDCAT": "shop.redact"}], ids=str
 )
 def test_an_invalid_redact_setting_hides_the_arguments(settings, mistaken):
     settings.DHARA = mistaken

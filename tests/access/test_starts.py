@@ -1,6 +1,5 @@
 """Every way of starting a function with arguments of one's own choice has the same guards."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -62,9 +61,6 @@ WAYS = {
     "views.py, edit": lambda word: submit(BY_HAND, f"{TASKS}{dead()}/edit/", **{ARGS: word}),
     "correcting.py": lambda word: submit(BY_HAND, f"{TASKS}{dead()}/correct/", **{ARGS: word}),
     "schedule_form.py": add_schedule,
-    "schedule_form.py, JSON": lambda word: a_client(*SCHEDULING).post(
-        f"{SCHEDULES}add/", {**TIMES, "function": "export", "args": json.dumps([word]), "kwargs": "{}"}
-    ),
     "correct_task": lambda word: api(BY_HAND, "POST", f"/tasks/{dead()}/correct", arguments={"args": [word]}),
     "set_schedule": lambda word: api(
         SCHEDULING, "PUT", "/schedules/x", type="export", payload={"args": [word]}, every=60

@@ -20,6 +20,7 @@ from django_dhara.access import tokens
 from django_dhara.admin import databases, text
 from django_dhara.admin.task_list import operations
 from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_ON_PAGE
+from django_dhara.humanize import format_duration
 from django_dhara.models import BulkChange, Queue, Task, Worker
 from django_dhara.states import State
 from tests.support.admin import (
@@ -507,7 +508,7 @@ def test_the_worker_list_shows_status_and_running_tasks(frozen_clock, client):
 def test_a_worker_is_alive_late_draining_or_stopped(frozen_clock, client, columns, expected):
     a_worker(**columns)
     body = shown(client.get("/admin/dhara/worker/?status=all"))
-    assert re.search(rf"w1 box7:4711 0\.1\.0, [\w ]+ \W {expected}", body)
+    assert re.search(rf"w1 box7:4711 2\.1\.0, [\w ]+ \W {expected}", body)
 
 
 def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):
@@ -630,8 +631,8 @@ def test_a_backend_with_mistakes_does_not_hide_the_others(settings):
         (86_400 * 90, "90 d"),
     ],
 )
-def test_a_span_is_short(seconds, expected):
-    assert text.span(seconds) == expected
+def test_a_duration_is_short(seconds, expected):
+    assert format_duration(seconds) == expected
 
 
 @pytest.mark.versions

@@ -283,7 +283,7 @@ def a_form(**fields):
 def test_a_schedule_is_made_and_edited(client):
     assert messages(client.post(ADD, a_form(queue="mail", priority="5"), follow=True)) == ["Schedule mine was saved."]
     made = schedules.get("mine")
-    assert (made.source, made.payload) == ("ADMIN", {"args": [1], "kwargs": {"b": 3}})
+    assert (made.source, made.payload) == ("ADMIN", {"args": [], "kwargs": {"a": 1, "b": 3}})
     assert made.options == {"queue_name": "mail", "priority": 5}
     form = client.get(page_of(made, "edit")).context["form"]
     assert form.initial["queue"] == "mail"

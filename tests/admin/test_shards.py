@@ -44,7 +44,7 @@ def run_by_hand(client, function, **data):
 
 def test_the_overview_shows_all_shards_and_the_details_of_one(client):
     sharded.fail.enqueue("us:a")
-    testing.run_all()
+    testing.run_all(raise_errors=False)
     work.enqueue("eu:a")
     work.enqueue("eu:b")
     page = client.get(OVERVIEW, {"database": "db_eu"})
@@ -121,7 +121,7 @@ def test_an_edited_task_stays_in_its_shard(client):
 @pytest.mark.parametrize("action", ["edit", "correct"])
 def test_an_edit_that_belongs_to_another_shard_is_refused(client, action):
     result = sharded.fail.enqueue("eu:a")
-    testing.run_all()
+    testing.run_all(raise_errors=False)
     address = f"{LIST}{result.id}/{action}/"
     hidden = client.get(address).context["hidden"]
     page = client.post(address, {**hidden, "argument-tenant": "us:a"}, follow=True)
@@ -134,7 +134,7 @@ def test_an_edit_that_belongs_to_another_shard_is_refused(client, action):
 
 def test_a_correction_in_python_finds_its_shard_and_stays_there():
     result = sharded.fail.enqueue("eu:a")
-    testing.run_all()
+    testing.run_all(raise_errors=False)
     with pytest.raises(ShardError, match="belong to the shard 'us'"):
         revive(result.id, arguments={"tenant": "us:a"})
     assert revive(result.id, arguments={"tenant": "eu:b"})

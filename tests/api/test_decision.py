@@ -286,9 +286,9 @@ def meanwhile(marker, action):
 @pytest.mark.parametrize(
     ("state", "marker", "method", "path", "body", "status"),
     [
-        (State.PENDING, "dhara:cancel", "DELETE", "/tasks/{}", None, 404),
+        (State.PENDING, "FOR NO KEY UPDATE", "DELETE", "/tasks/{}", None, 404),
         (State.DEAD, "dhara:revive", "POST", "/tasks/{}/retry", None, 404),
-        (State.PENDING, "dhara:cancel", "POST", "/tasks/cancel", {"status": "PENDING"}, 503),
+        (State.PENDING, "FOR NO KEY UPDATE", "POST", "/tasks/cancel", {"status": "PENDING"}, 503),
         (State.PENDING, "/* dhara:flow */", "POST", "/tasks/{}/flow/cancel", None, 403),
         (State.PENDING, "payload_text", "GET", "/tasks/{}", None, 404),
     ],

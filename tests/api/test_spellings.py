@@ -87,6 +87,6 @@ def test_a_uuid_in_upper_case_pauses_its_key(api, resumed):
 def test_deep_json_is_an_error_of_the_form(db, depth):
     client = a_client(superuser=True)
     for text in "[" * depth + "]" * depth, '{"a":' * depth + "1" + "}" * depth:
-        form = {"argument-a": text, "name": "paid", "value": text, "function": NEW["type"], "args": f"[{text}]"}
+        form = {"argument-a": text, "name": "paid", "value": text, "function": NEW["type"], "arguments_of": NEW["type"]}
         for address in f"task/run/?function={NEW['type']}", f"task/{a_task().pk}/send/", "schedule/add/":
             assert "nested too deeply" in shown(client.post(f"/admin/dhara/{address}", form))

@@ -139,11 +139,8 @@ def leave_lite(text):
     lite = connections["lite"]
     with lite.cursor() as cursor:
         cursor.execute("CREATE TABLE IF NOT EXISTS note (text text)")
-        cursor.execute("SELECT count(*) FROM note")
-        [before] = cursor.fetchone()
         transaction.set_autocommit(False, using="lite")
         cursor.execute("INSERT INTO note VALUES (%s)", [text])
-    return before
 
 
 @task(takes_context=True)

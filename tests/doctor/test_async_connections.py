@@ -18,15 +18,17 @@ WORKER = """INSERT INTO dhara_worker
 def test_the_doctor_reports_a_low_limit_until_there_is_a_bound(patient, owner):
     owner = owner.format(**patient.database.parameters)
     patient.does(f"ALTER {owner} CONNECTION LIMIT 50")
+    patient.options["ASYNC_CONNECTIONS"] = 0
     assert patient.has("dhara.D029").what == (
         "1 worker may open 113 connections, 100 of them for async functions, "
         f"but the limit is 50 (the connection limit of {owner})"
     )
-    patient.options["ASYNC_CONNECTIONS"] = 10
+    del patient.options["ASYNC_CONNECTIONS"]
     assert patient.is_well()
 
 
 def test_the_doctor_adds_up_the_workers_that_serve_async_functions(patient):
+    patient.options["ASYNC_CONNECTIONS"] = 0
     patient.does(*[WORKER.format(queues="[]")] * 2, WORKER.format(queues='["only plain"]'))
     assert patient.is_well()
     patient.does(WORKER.format(queues="[]"))
@@ -44,4 +46,4 @@ def test_a_worker_warns_unless_it_has_a_bound(crew, bound, warnings):
 @pytest.mark.parametrize(("pool", "count"), [(True, 0), ({"max_size": 25}, 15), ({"min_size": 500}, 100)])
 def test_the_pool_of_django_limits_the_count(settings, monkeypatch, pool, count):
     monkeypatch.setitem(settings.DATABASES["default"]["OPTIONS"], "pool", pool)
-    assert count_for_coroutines(Options(), QueueSelection("default")) == count
+    assert count_for_coroutines(Options(async_connections=0), QueueSelection("default")) == count

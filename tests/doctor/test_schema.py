@@ -34,7 +34,7 @@ TASK = """INSERT INTO dhara_task (id, backend, queue, function, payload, idempot
 def test_a_schema_change_is_reported_and_the_advice_fixes_it(patient, change, id_, what):
     patient.does(change)
     found = patient.findings()
-    assert {finding.id for finding in found} == {id_} | ({"dhara.D041"} if "snoozed" in change else set())
+    assert {finding.id for finding in found} == {id_} | ({"dhara.D002", "dhara.D041"} if "snoozed" in change else set())
     assert what in found[0].what
     for finding in found:
         patient.takes(finding)
@@ -48,7 +48,7 @@ def test_reports_a_missing_table(patient):
     assert "sqlmigrate" in finding.do
 
 
-@pytest.mark.parametrize("migration", ["0001_initial", "0031_table_format"])
+@pytest.mark.parametrize("migration", ["0001_initial", "0030_refuse_old_workers"])
 def test_reports_unapplied_migrations(patient, migration):
     patient.does(f"UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name = '{migration}'")
     finding = patient.has("dhara.D030")

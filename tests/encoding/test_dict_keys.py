@@ -58,7 +58,7 @@ def test_kept_keys_do_not_count_toward_the_size_limits(settings):
     echo_in_step.enqueue(value := [{1: 2}, [{1: 2}]] * 4)
     assert run_all()[0].return_value == value
     with pytest.raises(PayloadError, match="exceeds the limit"):
-        echo.enqueue([{1: 2}, *[date(2030, 1, 1)] * 4])
+        echo.enqueue({1: 2}, date(2030, 1, 1))
 
 
 @pytest.mark.parametrize(

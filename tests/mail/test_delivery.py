@@ -163,7 +163,7 @@ def report_and_fail():
 def test_an_enqueued_report_is_not_a_repeated_effect(smtp, admins, transactional_db):
     smtp.replies["DATA"] = "451 Busy"
     result = report_and_fail.enqueue()
-    run_one()
+    run_one(raise_errors=False)
     result.refresh()
     assert (Row.objects.count(), len(result.errors), result.warnings) == (2, 1, ())
 
@@ -171,7 +171,7 @@ def test_an_enqueued_report_is_not_a_repeated_effect(smtp, admins, transactional
 def test_reports_about_dead_mail_do_not_loop(smtp, admins, transactional_db):
     smtp.replies = Always(DATA="554 No")
     send()
-    run_all(max_runs=5)
+    run_all(max_runs=5, raise_errors=False)
     ended = Row.objects.order_by("id").values_list("function", "state")
     assert [(path.rpartition(".")[2], state) for path, state in ended] == [
         ("send_email", "DEAD"),

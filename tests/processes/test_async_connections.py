@@ -23,7 +23,7 @@ class Scene:
         self._database, self._folder = database, folder
 
     def add(self, name, *args, **columns):
-        return self._database.add("", *args, function=f"tests.app.sharing.{name}", max_attempts=1, **columns)
+        return self._database.add("", *args, function=f"tests.app.sharing.{name}", **{"max_attempts": 1} | columns)
 
     def start(self, name, gate, *args, count=1, **columns):
         """Add tasks, wait until all are at their gate, and return the id of the last."""
@@ -191,7 +191,7 @@ def test_a_waiter_stops_when_it_is_canceled_or_times_out(crew, database, scene):
 def test_an_interrupted_waiter_is_requeued_and_writes_nothing(crew, database, scene):
     worker = crew.start("--drain-timeout", "0.3", **ONE)
     scene.start("holds", "go", "atomic")
-    waiter = scene.start("writes", "waiter")
+    waiter = scene.start("writes", "waiter", max_attempts=2)
     assert (worker.stop(), database.states(waiter), database.effects()) == (0, ["PENDING"], 0)
 
 

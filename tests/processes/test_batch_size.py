@@ -18,7 +18,7 @@ def said(portion, rows, most=1000):
             raise Busy
 
     try:
-        portion.each(range(rows), say)
+        portion.for_each_batch(range(rows), say)
     except Busy:
         sizes.append("busy")
     return sizes

@@ -29,11 +29,11 @@ def test_a_running_function_is_notified_of_a_cancel_promptly(crew, database, way
     until(lambda: database.effects("return") == 1)
     assert cancel(before) == "requested"
     until(lambda: database.effects("return heard") == 1)
-    until(lambda: database.states(before) == ["COMPLETED"])
+    until(lambda: database.states(before) == ["CANCELED"])
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, database, way):  # G01, G02
+def test_a_run_that_has_seen_its_cancel_is_canceled_however_it_ends(crew, database, way):  # G01, G02
     flags, name = WAYS[way]
     worker = crew.start(*flags)
     tasks = {how: add(database, name, how) for how in HOWS}
@@ -42,13 +42,13 @@ def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, 
     assert {cancel(task) for task in tasks.values()} == {"requested"}
     until(lambda: not {"PENDING", "RUNNING"} & database.states())
     for how, task in tasks.items():
-        assert database.states(task) == ["COMPLETED" if how == "return" else "CANCELED"], how
+        assert database.states(task) == ["CANCELED"], how
         assert (database.effects(how), database.effects(f"{how} heard")) == (1, 1), how
         assert database.task(task)["lease"] == leases[how], how
         assert cancel(task) == "finished"
     assert worker.stop() == 0
     counted = database.rows("SELECT sum(completed), sum(failed), sum(canceled) FROM dhara_minute")
-    assert counted == [(1, 0, len(HOWS) - 1)], "a cancel is no failure of the function"
+    assert counted == [(0, 0, len(HOWS))], "a cancel is no failure of the function"
     worker.says("run(s), 0 failed")
 
 

@@ -124,7 +124,7 @@ def test_the_pools_of_functions_end_with_the_worker(crew, add, pids_in, method, 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_a_child_that_is_still_starting_ends_with_the_worker(crew, pids_in, settings_with, number):
     env = settings_with("if '-c' in sys.orig_argv:\n    print(f'pids {os.getpid()}.')\n    time.sleep(120)")
-    worker = crew.start(*CHILD, **env)
+    worker = crew.start(*CHILD, **env, DHARA_START_METHOD="spawn")
     [child] = pids_in(worker)
     worker.signal(number)
     until(lambda: not lives(child))

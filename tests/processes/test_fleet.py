@@ -107,7 +107,7 @@ def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_worker_reports_its_memory_including_its_children(crew, database, way):
-    worker = crew.start(*WAYS[way])
+    worker = crew.start(*WAYS[way], DHARA_START_METHOD="spawn")  # forks would share most of their memory
     done = database.add("count", "done")
     until(lambda: database.states(done) == ["COMPLETED"])
     least, most = (0.7, 1.5) if way == "threads" else (2.0, 4.5)

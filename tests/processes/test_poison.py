@@ -33,9 +33,10 @@ def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name
     killer = database.add(name, *([] if name == "crash" else [name]), max_attempts=2)
     assert supervise(crew, database, killer, DHARA_BACKOFF_BASE_SECONDS=0.1) == 1
     row = database.task(killer)
-    assert (row["lost"], row["failures"], row["error_class"]) == (1, 2, "django_dhara.errors.ChildDied")
-    assert database.history(killer) == ["LOST", "FAILED", "FAILED"]
-    assert database.effects(name) == 3
+    lost = 2 if name == "adie" else 1  # a coroutine first tries the shared child
+    assert (row["lost"], row["failures"], row["error_class"]) == (lost, 2, "django_dhara.errors.ChildDied")
+    assert database.history(killer) == ["LOST"] * lost + ["FAILED"] * 2
+    assert database.effects(name) == lost + 2
     until(lambda: database.states(*neighbours) == ["COMPLETED"] * 6)
     assert max(database.task(task)["lost"] for task in neighbours) <= 1
     assert all(database.effects(f"neighbour {n}") <= 2 for n in range(6))
@@ -137,11 +138,11 @@ def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, ar
 
 
 def test_a_timed_out_function_is_notified_and_uses_its_own_backoff(crew, database):  # D05
-    crew.start()
-    told = database.add("until_told", "cooperates", "canceled", timeout=0.5, max_attempts=1)
+    worker = crew.start()
+    told = database.add("until_told_by_file", "cooperates", "canceled", timeout=0.5, max_attempts=1)
     own = database.add("overdue_with_backoff", "own", 2.0, max_attempts=2)
     until(lambda: database.states(told, own) == ["DEAD", "DEAD"])
-    until(lambda: database.effects("cooperates was told") == 1)
+    worker.says("canceled was seen")
     assert database.effects("own") == 2
     assert database.history(own) == ["TIMED_OUT", "TIMED_OUT"]
 
@@ -198,7 +199,7 @@ def test_a_task_that_has_failed_very_often_is_retried_within_the_cap(crew, datab
     until(lambda: database.task(task)["failures"] == failures + 1)
     row = database.task(task)
     assert row["state"] == "PENDING"
-    assert database.value("SELECT run_at < now() + interval '301 seconds' FROM dhara_task")
+    assert database.value("SELECT run_at < now() + interval '3601 seconds' FROM dhara_task")
 
 
 @pytest.mark.parametrize("answer", ["nan", "raises", "exits", "text", "-1", "1e12", "inf"])

@@ -24,6 +24,7 @@ urlpatterns, register = [], Library()
 class Middleware: ...
 print("child" if "-c" in sys.orig_argv else "worker", "imports", __name__, flush=True)
 """
+SPAWN = {"DHARA_START_METHOD": "spawn"}
 SITE_SETTINGS = """
 ROOT_URLCONF = "own_urls"
 INSTALLED_APPS = [*INSTALLED_APPS, "own_app"]
@@ -79,7 +80,7 @@ def test_a_child_process_imports_what_the_system_checks_have_imported(crew, proj
     names = "own_urls", "own_middleware", "own_library", "own_builtins", "own_app.templatetags.menu"
     for name in names:
         (tmp_path / f"{name.replace('.', '/')}.py").write_text(SITE_MODULE)
-    worker = crew.start("--processes", "1", **project(SITE_SETTINGS))
+    worker = crew.start("--processes", "1", **project(SITE_SETTINGS), **SPAWN)
     for name in names:
         worker.says(f"worker imports {name}")
         worker.says(f"child imports {name}")
@@ -110,12 +111,12 @@ def test_a_worker_does_not_disturb_a_task_that_sets_a_seed(crew, database, proje
 
 def test_the_settings_of_a_child_process_see_the_command_line_of_its_worker(crew, project):
     settings = "import sys\nprint('child' if '-c' in sys.orig_argv else 'worker', sys.argv[1:], flush=True)"
-    crew.start("--processes", "1", **project(settings)).says("child ['dhara_worker', '--processes', '1']")
+    crew.start("--processes", "1", **project(settings), **SPAWN).says("child ['dhara_worker', '--processes', '1']")
 
 
 def test_a_child_that_cannot_load_the_apps_exits_even_under_auto_reload(crew, project):
     settings = "import sys\nINSTALLED_APPS += ['missing_in_children'] * ('-c' in sys.orig_argv)"
-    worker = crew.start("--processes", "1", "--reload", **project(settings))
+    worker = crew.start("--processes", "1", "--reload", **project(settings), **SPAWN)
     worker.says("child processes failed to start: exit code 1")
 
 

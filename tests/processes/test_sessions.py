@@ -6,6 +6,7 @@ import os
 import resource
 import select
 import socket
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,9 +33,9 @@ def with_database(**settings):
     return {"DHARA_TEST_DATABASE": json.dumps(settings)}
 
 
-def run(database, name, *args):
+def run(database, name, *args, state="COMPLETED"):
     task = database.add(name, *args)
-    until(lambda: database.states(task) == ["COMPLETED"])
+    until(lambda: database.states(task) == [state])
     return database.task(task)["result"]
 
 
@@ -89,7 +90,7 @@ def test_connections_are_cleaned_before_they_return_to_the_pool(crew, database, 
     pool = {"pool": {"min_size": 1, "max_size": 1, "timeout": 3}}
     worker = crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=0, OPTIONS=pool))
     for _ in range(3):
-        run(database, name, "left")
+        run(database, name, "left", state="DEAD")
         run(database, "write_note", "after")
     assert database.rows("SELECT text, count(*) FROM app_note GROUP BY text") == [("after", 3)]
     worker.says("rolled back and closed")
@@ -284,7 +285,9 @@ def test_nothing_that_a_run_leaves_reaches_the_next_one(crew, database, way):  #
         plain = look()
         for what in LEAVES:
             task = database.add("", what, function=faults("leave"), max_attempts=1)
-            until(lambda task=task: database.states(task) == ["COMPLETED"])
+            until(lambda task=task: database.task(task)["finished_at"])
+            errors = database.rows("SELECT message FROM dhara_attempt WHERE task_id = %s", task)
+            assert all("left a transaction open" in message for (message,) in errors), what
             assert look() == plain, what
             assert database.effects(f"leave {what}") == 1
         assert database.effects("never") == 0
@@ -330,8 +333,12 @@ def test_a_connection_to_sqlite_is_also_cleaned_after_a_run(crew, database, tmp_
     worker = crew.start(*WAYS[way], **env)
     for n in range(3):
         task = database.add("", f"note {n}", function="tests.app.faults.leave_lite", max_attempts=1)
-        until(lambda task=task: database.states(task) == ["COMPLETED"])
-        assert database.task(task)["result"] == 0, "the last one's insert was committed"
+        until(lambda task=task: database.states(task) == ["DEAD"])
+        assert "left a transaction open on 'lite'" in database.value(
+            "SELECT message FROM dhara_attempt WHERE task_id = %s", task
+        )
+    with closing(sqlite3.connect(tmp_path / "lite.sqlite")) as lite:
+        assert lite.execute("SELECT * FROM note").fetchall() == []
     assert "could not be closed" not in worker.log
     worker.says("leave_lite left autocommit turned off on connection 'lite'")
     assert worker.stop() == 0

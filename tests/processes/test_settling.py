@@ -93,7 +93,7 @@ def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, data
 def test_a_transaction_left_open_by_a_function_is_rolled_back_and_logged(crew, database, name):  # B05
     worker = crew.start("--concurrency", "1")
     task, after = database.add(name, "left"), database.add("write_note", "after")
-    until(lambda: database.states(task, after) == ["COMPLETED"] * 2)
+    until(lambda: database.states(task, after) == ["DEAD", "COMPLETED"])
     worker.says(f"tests.app.tasks.{name} left", "rolled back")
     assert database.rows("SELECT text FROM app_note") == [("after",)]
 

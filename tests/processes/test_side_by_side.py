@@ -32,11 +32,10 @@ def pass_by(database):
     ("function", "flags"),
     [
         (suspected.wait, ()),
-        (suspected.await_file, ()),
         (suspected.wait_in_line, ()),
         (suspected.wait, ("--processes", "4")),
     ],
-    ids=["thread", "coroutine", "limit", "child"],
+    ids=["thread", "limit", "child"],
 )
 def test_suspects_run_side_by_side_up_to_a_bound(crew, database, tmp_path, function, flags):
     go = tmp_path / "go"

@@ -5,7 +5,6 @@ from dataclasses import replace
 from datetime import timedelta
 from importlib import import_module
 from unittest import mock
-from uuid import uuid4
 
 import pytest
 from django.db import connections, transaction
@@ -22,6 +21,7 @@ from django_dhara.tasks import registry, task
 from django_dhara.worker import Worker
 from tests.app.models import Effect, Note
 from tests.support.polling import TIMEOUT
+from tests.support.rows import OTHER_WORKER
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -250,7 +250,7 @@ def test_the_completion_is_not_prepared_without_persistent_connections(run_on_us
 
 def test_a_prepared_completion_fails_if_another_worker_has_the_task(run_on_used_connection):
     # Without these, a slow worker would have time to take the task back and run it again.
-    other = {"worker_id": uuid4(), "lease_until": timezone.now() + timedelta(hours=1)}
+    other = {"worker_id": OTHER_WORKER, "lease_until": timezone.now() + timedelta(hours=1)}
     last, effects = run_on_used_connection(lambda id_: take_over(id_, **other), prepared_enqueues=True)
     assert (last.lease, last.state, effects) == (2, State.RUNNING, 0)
 

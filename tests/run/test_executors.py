@@ -118,7 +118,7 @@ def test_only_a_prompt_start_lets_more_runs_wait(busy_loop, waited, slots):
 
 
 def test_suspects_wait_for_no_more_extra_children_than_their_limit(processes):
-    suspects, runs = Suspects(2, processes, Mock()), [a_run() for _ in range(3)]
+    suspects, runs = Suspects(2, processes, Mock(take_back=list)), [a_run() for _ in range(3)]
     assert all(map(suspects.isolate, runs))
     assert (processes.extra_slots, suspects.take_stranded(), processes.take_back()) == (2, [], [])
     assert suspects.take_back() == runs[::-1]

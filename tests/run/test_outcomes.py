@@ -17,7 +17,7 @@ from tests.support.runs import a_run
 @pytest.mark.parametrize("cls", [Retry, Snooze])
 def test_a_requested_delay_is_capped_and_an_invalid_one_is_replaced(cls):
     def delay_for(value):
-        error = cls()
+        error = cls(1)
         error.delay = value
         return outcome_for_exception(a_run(), error).delay
 

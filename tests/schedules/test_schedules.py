@@ -2,7 +2,6 @@
 
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from uuid import uuid4
 
 import pytest
 from django.db import transaction
@@ -18,7 +17,7 @@ from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
 from tests.app.tasks import add, by_django
-from tests.support.rows import ago
+from tests.support.rows import WORKER, ago
 from tests.support.schedules import a_schedule
 
 HOUR = timedelta(hours=1)
@@ -278,7 +277,7 @@ def test_two_schedules_of_an_until_ended_task_start_only_one(db):
     at = schedules.set("one", every(hours=1), alone.bind()).next_slot
     schedules.set("two", every(hours=1), alone.bind())
     assert run(at) == [at]
-    Task.objects.update(state="RUNNING", lease=1, worker_id=uuid4(), lease_until=at)
+    Task.objects.update(state="RUNNING", lease=1, worker_id=WORKER, lease_until=at)
     Schedule.objects.update(last_task_id=None)
     assert run(at + HOUR) == []
 

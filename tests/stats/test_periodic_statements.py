@@ -57,11 +57,11 @@ NOT_MEASURED = {
         admin_known admin_states answer cancel compare_again compare_backends compare_counts compare_shapes
         compare_tables copy count_conflict current_waits dead_letters dead_samples dead_upstreams doctor
         failed_upstreams failure_handlers find_resolved flow flow_edges flow_linked flow_nearest flow_others
-        flow_outside forget_queue has_{noun} held import imported_schedules imported_tasks key_owners known_queue
+        flow_outside forget_queue held import imported_schedules imported_tasks key_owners known_queue
         make_probes_due migrating now override pause pause_limit pause_schedule probe_candidates remove_schedule
         remove_slots replay reset resume resume_limit resume_schedule returnable revive revived_ahead run_now
         run_schedule schedule search search_keyed served skip_sleep spread stacks stats_first_in_lines
-        stats_has_schedules stats_limit_keys stats_line_depths stats_next_slots stats_slots step_marker
+        stats_limit_keys stats_line_depths stats_next_slots stats_slots step_marker
         still_linked tally_linked tally_members tally_task topics try_now undo_import unlink upstreams watch_client
         ended_job job_dependents job_members job_needs mark_job old_schedules tally_late {verb}""",
     "runs when a process starts, stops or reconnects": """

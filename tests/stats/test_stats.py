@@ -540,7 +540,7 @@ def test_a_dst_change_loses_no_point_without_use_tz(settings):
     current = now.replace(minute=0)
     starts = [current - timedelta(hours=hours) for hours in range(0, 170, 2)]
     window = aggregates._Window.now(
-        lambda *_: [[on_the_wall(now), on_the_wall(current), False]], stats.RANGES["7d"], {"worker": None}
+        lambda *_: [[on_the_wall(now), on_the_wall(current)]], stats.RANGES["7d"], {"worker": None}
     )
     points = window.points({(on_the_wall(start)): stats.Tally(run_seconds=1.0) for start in starts})
     assert [point.start for point in points] == starts[::-1]

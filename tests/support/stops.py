@@ -5,7 +5,7 @@ from tests.app.stoppable import awork, work, work_once
 #: For each event: the function, its reaction, and then its task's state, failures, interruptions and errors.
 ENDINGS = {
     "cancel": [
-        (work, "returns", ("COMPLETED", 0, 0, [])),
+        (work, "returns", ("CANCELED", 1, 0, ["TaskCanceled"])),
         (work, "cooperates", ("CANCELED", 1, 0, ["TaskCanceled"])),
         (work, "fails", ("CANCELED", 1, 0, ["ValueError"])),
         (work, "snoozes", ("CANCELED", 0, 0, [])),

@@ -100,7 +100,11 @@ def test_a_run_ends_as_under_a_worker(backend, monkeypatch, event):
         await sync_to_async(EVENTS[event])()
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(stoppable, "reach_the_middle", lambda context, is_stubborn: EVENTS[event]())
+    def reach_the_middle(context, is_stubborn):
+        EVENTS[event]()
+        assert context.stopping or context.canceled
+
+    monkeypatch.setattr(stoppable, "reach_the_middle", reach_the_middle)
     monkeypatch.setattr(stoppable, "areach_the_middle", areach_the_middle)
     for number, (function, how, expected) in enumerate(ENDINGS[event]):
         assert ending_of(backend, run(backend, function.using(priority=number), how)) == expected, (function, how)

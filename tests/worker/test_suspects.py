@@ -29,7 +29,7 @@ def test_worker_runs_suspects_without_pausing_between_them(transactional_db):
 def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_lease_have_ended(order, monkeypatch):
     monkeypatch.setattr("django_dhara.health.memory.available", lambda: 0)
     suspects, run = (
-        Suspects(1, Mock(extra_slots=0, starter=Mock(is_forking=False))),
+        Suspects(1, Mock(extra_slots=0, starter=Mock(is_forking=False)), Mock()),
         Mock(claim=Mock(suspicion=REPEATED)),
     )
     suspects.add(run)
@@ -43,7 +43,7 @@ def test_with_memory_for_one_child_a_suspect_counts_until_its_function_and_its_l
 @pytest.mark.parametrize(("free_bytes", "takes_another"), [(0, False), (10**15, True)])
 def test_a_second_suspect_is_claimed_only_if_its_child_fits_in_memory(monkeypatch, free_bytes, takes_another):
     monkeypatch.setattr("django_dhara.health.memory.available", lambda: free_bytes)
-    suspects = Suspects(2, Mock(extra_slots=0, starter=Mock(is_forking=False)))
+    suspects = Suspects(2, Mock(extra_slots=0, starter=Mock(is_forking=False)), Mock())
     suspects.add(run := Mock(claim=Mock(suspicion=REPEATED)))
     suspects.isolate(run)
     assert ("suspect" in suspects.demand(5, [], frozenset()).kinds) == takes_another

@@ -109,7 +109,7 @@ def test_the_default_queue_is_listed_under_both_of_its_names(inspect):
 
 
 def test_report_describes_the_worker(inspect):
-    assert "django_dhara:1.2\nworker -> host:here pid:11 concurrency:4" in inspect.report()["web-1"]["ok"]
+    assert "django_dhara:2.2\nworker -> host:here pid:11 concurrency:4" in inspect.report()["web-1"]["ok"]
 
 
 @pytest.mark.parametrize(

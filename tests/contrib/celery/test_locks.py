@@ -232,7 +232,7 @@ def test_a_task_that_a_stopping_worker_has_cut_off_frees_its_lock(once, locks, m
     monkeypatch.setattr(once, "run", mock.Mock(side_effect=TaskInterrupted))
     monkeypatch.setattr(once, "after_return", mock.Mock())
     result = once.delay(1)
-    run_all()
+    run_all(raise_errors=False)
     assert (result.state, locks) == ("FAILURE", {})
 
 
@@ -261,7 +261,7 @@ def test_a_dead_task_frees_a_singleton_lock_but_leaves_a_once_lock_to_the_librar
     single.run = once.run = fail
     once.after_return = lambda *args: locks.update({"[2]": "of a later call"})
     single.delay(1), once.delay(2)
-    run_all()
+    run_all(raise_errors=False)
     assert locks == {"[2]": "of a later call"}
 
 

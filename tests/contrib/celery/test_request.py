@@ -166,7 +166,7 @@ def test_the_steps_that_a_flow_skips_are_not_announced_as_revoked(app, revoked, 
 
 def test_only_a_running_task_is_terminated(app, revoked):
     waiting = app.task(bind=True, name="waiting")(lambda self: self.retry()).delay()
-    run_one()
+    run_one(raise_errors=False)
     waiting.revoke()
 
     @app.task(bind=True)

@@ -8,7 +8,6 @@ import threading
 import time
 from collections import deque
 from functools import partial
-from importlib.machinery import SourceFileLoader
 
 from django_dhara.database import connection_state, notify
 from django_dhara.limits import rate_tokens, token_waiter
@@ -68,7 +67,9 @@ def _replace_imports(patch, replacements):
             if id(value) in replacements:
                 patch.setattr(module, name, replacements[id(value)])
 
-    def import_and_replace(loader, module, execute=SourceFileLoader.exec_module):
+    loader_class = type(waker.__spec__.loader)  # pytest has its own for the packages of plugins
+
+    def import_and_replace(loader, module, execute=loader_class.exec_module):
         execute(loader, module)
         if module.__name__.startswith(CONTROLLED):
             replace_in(module)
@@ -76,7 +77,7 @@ def _replace_imports(patch, replacements):
     for name, module in list(sys.modules.items()):
         if name.startswith(CONTROLLED):
             replace_in(module)
-    patch.setattr(SourceFileLoader, "exec_module", import_and_replace)
+    patch.setattr(loader_class, "exec_module", import_and_replace)
 
 
 def _replace_remembered_times(patch, scheduler):
