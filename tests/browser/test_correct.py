@@ -50,7 +50,7 @@ def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible,
         check(page, "correct-done")
         assert 'carrier: "DLH" → "DHL"' in page.locator(".dhara-timeline").last.inner_text()
         Step.objects.filter(name="charge").update(name="wallet", lease=0)
-        run_all()
+        run_all(raise_errors=False)
         page.goto(f"/admin/dhara/task/{task.id}/correct/")
         check(page, "correct-accept")
         assert "has undone them: 'paid', 'wallet'" in page.locator(".dhara-dead").first.inner_text()
@@ -58,7 +58,7 @@ def test_a_dead_task_is_corrected_instead_of_copied(browse, picture, accessible,
 
 def test_a_correction_runs_a_failed_step_again(browse, picture, accessible):
     result = rent.enqueue(0)
-    run_all()
+    run_all(raise_errors=False)
     with browse() as page:
         page.goto(f"/admin/dhara/task/{result.id}/change/")
         picture(page, "correct-failure")
@@ -76,7 +76,7 @@ def test_a_correction_runs_a_failed_step_again(browse, picture, accessible):
 def test_a_task_continues_with_the_new_code(browse, picture, size, scheme):
     result = enqueue(lambda context: context.receive("approval"))
     run_all(), deploy(result, lambda context: [context.step("audit", bool), context.receive("approval")][1])
-    send(result, "approval", "yes"), run_all()
+    send(result, "approval", "yes"), run_all(raise_errors=False)
     task = Task.objects.get()
     with browse(size, scheme) as page:
         for name, address in ("group", group_of(task)), ("task", page_of(task)):

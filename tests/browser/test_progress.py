@@ -63,7 +63,7 @@ def test_a_visitor_imports_products_and_watches_the_progress(browse, look, size,
         run_one()
         page.get_by_text("1 of 3").wait_for()
         look(page, "progress-import", size, scheme)
-        run_all()
+        run_all(raise_errors=False)
         page.get_by_text("3 of 3, 1 failed").wait_for()
         page.get_by_text("Done, with errors").wait_for()  # the closing task ends after the last row
         assert (status.inner_text(), page.title(), Product.objects.count()) == ("Done, with errors", "partial", 2)
@@ -91,7 +91,7 @@ def test_a_retry_from_a_flow_names_the_handler(browse, look, size, scheme):
     tasks.ship.using(after=charged).enqueue(26, "PARCEL-26")
     tasks.tell_support.using(after=charged, when="dead").enqueue(26)
     echo.using(after=charged, when="ended").enqueue()
-    run_all()
+    run_all(raise_errors=False)
     with browse(size, scheme) as page:
         page.goto(f"/admin/dhara/task/{charged.id}/flow/")
         look(page, "flow-labels", size, scheme)

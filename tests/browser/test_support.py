@@ -20,7 +20,7 @@ def orders(operator):
     operator.save()
     operator.user_permissions.set(Permission.objects.filter(codename__in=("view_task", "enqueue_task")))
     results = {number: ship.enqueue(number, "DLH" if number == 26 else "DHL") for number in (2, 25, 26, 126)}
-    run_all()
+    run_all(raise_errors=False)
     return results
 
 

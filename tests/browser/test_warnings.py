@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)
 def test_the_pages_fit_the_window(browse, picture, accessible, size, scheme):
     task = Task.objects.get(id=pay.enqueue().id)
-    run_all()
+    run_all(raise_errors=False)
     a_warning(task, "The database refused it.", "result_lost")
     schedule = schedules.set("nightly", every(days=1, missed="none"), pay.bind())
     Slot.objects.create(schedule_id=schedule.id, slot=ago(600), outcome="SKIPPED", task_id=MISSED_TASK)
