@@ -7,6 +7,7 @@ import contextvars
 import json
 import multiprocessing
 import os
+import random
 import select
 import signal
 import socket
@@ -16,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any, Self
-from uuid import UUID, uuid4
+from uuid import UUID
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "benchmarks.ours.settings")
 
@@ -47,6 +48,11 @@ _COLUMNS = (
 def connect() -> psycopg.Connection[Any]:
     """Open a session like the worker's, with autocommit and prepared statements."""
     return psycopg.connect(harness.DSN, autocommit=True)
+
+
+def new_worker_id() -> UUID:
+    """The database refuses claims with a UUID of version 4, and earlier commits have no function that makes others."""
+    return UUID(int=random.getrandbits(64))
 
 
 class Loop:
@@ -80,7 +86,7 @@ def worker(slots: int) -> None:
     children = [_Child() for _ in range(int(os.environ.get("BENCH_PROCESSES", "0")))]
     coroutines = int(os.environ.get("BENCH_COROUTINES", "0"))
     with connect() as connection:
-        loop = Loop(connection, uuid4(), _REAL_BATCH if children or coroutines else _BATCH)
+        loop = Loop(connection, new_worker_id(), _REAL_BATCH if children or coroutines else _BATCH)
         if children or coroutines:
             connection.execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")  # as in a worker
         if children:

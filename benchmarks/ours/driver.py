@@ -31,7 +31,6 @@ import sys
 import time
 from pkgutil import resolve_name
 from typing import Any, Self
-from uuid import uuid4
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "benchmarks.ours.settings")
 
@@ -144,7 +143,7 @@ def claims(count: str) -> None:
 
     seconds = []
     with bare.connect() as connection:
-        loop = bare.Loop(connection, uuid4(), _CLAIM)
+        loop = bare.Loop(connection, bare.new_worker_id(), _CLAIM)
         for _ in range(_UNMEASURED + int(count)):
             began = time.perf_counter()
             claimed = loop.claim()

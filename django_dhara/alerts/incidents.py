@@ -151,7 +151,7 @@ class Tracker:
     def _take_worse(self) -> Iterator[Incident]:
         now = self._now.timestamp()
         for key, incident in self._announced.items():
-            # A new incident has no record yet. Nor has one that was stored in table format 4 or 5.
+            # New incidents, and those from table formats 4 and 5, have no record yet.
             history = self._histories.setdefault(key, _AlertHistory(dict.fromkeys(_symptoms(incident)), []))
             if not incident.ended_at and key not in self._unknown and (news := history.take_news(incident, now)):
                 error_class = next((each for each in news if each in incident.error_classes), "")

@@ -73,7 +73,7 @@ class NewSchedule(RequestBody):
     typed: bool | None = Field(
         None,
         description="Whether to convert the arguments to the function's annotated types. By default, new arguments "
-        "are converted, unless the function is a Celery task whose existing schedule has no typed arguments.",
+        "are converted. For a Celery task, they are converted only if its existing schedule has typed arguments.",
     )
     cron: Text | None = Field(
         None,

@@ -199,8 +199,8 @@ def prune_records(execute: Execute) -> int:
     """Delete old statistics, worker rows, commands and turns, one batch per table. Return the largest count."""
     [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
     expiry = f"requested_at + interval '{STALE_RECORD_DAYS} days'"
-    has_turns = can_use_table(execute, "dhara_heartbeat", "DELETE")
-    return max(int(count), _prune_by_time(execute, "dhara_heartbeat", "id", expiry) if has_turns else 0)
+    may_delete = can_use_table(execute, "dhara_heartbeat", "DELETE")
+    return max(int(count), _prune_by_time(execute, "dhara_heartbeat", "id", expiry) if may_delete else 0)
 
 
 _PRUNE_BULK_CHANGES = f"""/* dhara:prune_bulk_changes */

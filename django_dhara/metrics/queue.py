@@ -270,7 +270,7 @@ UNION ALL
 SELECT 'dhara_table_bytes', 'table', pg_table_size('dhara_task')
 UNION ALL
 SELECT 'dhara_table_bytes', 'ready index', pg_relation_size(to_regclass('dhara_task_ready'))
-WHERE to_regclass('dhara_task_ready') IS NOT NULL
+WHERE to_regclass('dhara_task_ready') IS NOT NULL  -- the doctor reports a dropped index
 UNION ALL
 SELECT 'dhara_vacuum_age_seconds', NULL,
        extract(epoch FROM statement_timestamp() - greatest(last_vacuum, last_autovacuum))

@@ -28,7 +28,7 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name='task',
             name='table_format',
-            field=models.SmallIntegerField(help_text='The table format of the version that inserted the row. Null before 7.', null=True),
+            field=models.SmallIntegerField(help_text='The table format of the version that enqueued the call. Null before 7.', null=True),
         ),
         PostgresSQL(FUNCTION, model_name='task', reverse_sql='DROP FUNCTION IF EXISTS dhara_refuse_old_worker()'),
         PostgresSQL(TRIGGER, model_name='task', reverse_sql='DROP TRIGGER IF EXISTS dhara_refuse_old_worker ON dhara_task'),

@@ -202,7 +202,7 @@ class Task(models.Model):
     # Every INSERT names this column. So no task can be enqueued before the migration that keeps workers of 1.x from
     # running it.
     table_format = models.SmallIntegerField(
-        null=True, help_text="The table format of the version that inserted the row. Null before 7."
+        null=True, help_text="The table format of the version that enqueued the call. Null before 7."
     )
 
     objects = TaskManager()

@@ -27,7 +27,7 @@ def describe_time(seconds: float | None) -> str:
 
 
 def has_other_time(record: Record, seconds: float | None) -> bool:
-    """Whether a wait had another length and another end. Those of table format 3 store neither, so never differ."""
+    """Whether a wait had another length and end. One of table format 3 stores neither, so counts as unchanged."""
     if record.types is None:
         return False
     stored = json.loads(record.types)

@@ -19,6 +19,6 @@ class Plan(NamedTuple):
     leave_waiting: bool = False
     messages: Mapping[str, Any] | None = None
     skip_sleeps: bool = False
-    #: None means that a task with many steps is not replayed after each; see `ALWAYS_REPLAYED`.
+    #: None replays after each step, but less often after `ALWAYS_REPLAYED` steps.
     replay: bool | None = False
     raise_errors: bool = False

@@ -16,6 +16,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_dhara.database.schema import TABLE_FORMAT
 from django_dhara.database.sql import Execute, array, can_use_table
 from django_dhara.models import FIRST_KEY, LIMITED
 from django_dhara.models.retention import KEEP_SECONDS
@@ -175,7 +176,7 @@ def _allowed_delay(previous: ExistingTask | None) -> float:
 
 _REPLACE = f"""/* dhara:replace */
 UPDATE dhara_task AS task
-SET payload = %(payload)s::jsonb, metadata = %(metadata)s::jsonb,
+SET payload = %(payload)s::jsonb, metadata = %(metadata)s::jsonb, table_format = {TABLE_FORMAT},
     line = CASE WHEN line IS NOT NULL THEN coalesce(%(line)s, line) END,
     run_at = least(
         coalesce(%(run_at)s::timestamptz,

@@ -268,8 +268,7 @@ class ClaimedRuns:
     def _time_out(self, run: Run) -> None:
         """active -> overdue; lost -> done.
 
-        Whether the run is cut off depends on its outcome, which may call user code. So `timeouts.end_run()` builds the
-        outcome and cuts the run off, on another thread.
+        `timeouts.end_run()` cuts the run off and builds its outcome. That may call user code, so it has its own thread.
         """
         run.stop_reasons |= {Stop.TIMED_OUT}
         executor = self.dispatcher.executor_of(run)

@@ -510,7 +510,7 @@ def test_every_kind_of_problem_has_an_all_clear_that_does_not_guess():
         assert (ending[-1], " or " in ending) == (".", False), kind
 
 
-def test_an_all_clear_that_the_previous_release_has_stored_is_sent():
+def test_an_all_clear_of_table_format_5_is_sent():
     times = {"began_at": "2030-01-01T00:00:00+00:00", "ended_at": "2030-01-01T00:05:00+00:00"}
     incident = Incident.from_json({"key": "k", "kind": "dead", "level": "warning", "sentence": "It died.", **times})
     assert "Resolved: This is no longer reported: It died." in wording.build_text(Alert("default", [], [incident]))

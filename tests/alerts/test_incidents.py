@@ -113,5 +113,5 @@ def test_an_error_that_arrives_during_a_pause_is_announced_after_it():
     assert repeats("a", "ab", *["abc"] * 30) == {15: "b", 315: "c"}
 
 
-def test_a_check_by_the_previous_release_causes_no_repeat():
+def test_an_incident_of_table_format_5_causes_no_repeat():
     assert repeats("a!", "a!", "a!", "ab!", forget_at=1) == {45: "b"}

@@ -16,6 +16,7 @@ from django.test import Client
 from django_dhara import lifecycle, stats
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
+from django_dhara.encoding.ids import new_worker_id
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.maintenance.pruner import Pruner, get_retention_periods, prune
 from django_dhara.models import Attempt, Command, Minute, Task
@@ -90,7 +91,7 @@ class Plan:
 
 def claim_ten(explain):
     wanted, options = QueueSelection("default"), {"limit": 10, "suspects": 1, "lease_seconds": 60.0}
-    return explain(lifecycle.claim, "default", wanted, uuid4(), **options)
+    return explain(lifecycle.claim, "default", wanted, new_worker_id(), **options)
 
 
 @contextmanager

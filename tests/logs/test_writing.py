@@ -330,13 +330,13 @@ def erase(task):
     retention.erase_all(here, "default")
 
 
-def delete_as_the_previous_release_does(task):
+def delete_only_the_task(task):
     Task.objects.filter(id=task.id).delete()
     for job in pruner.get_record_pruning_jobs(conf.Options()):
         job(here)
 
 
-@pytest.mark.parametrize("remove", [prune, erase, delete_as_the_previous_release_does])
+@pytest.mark.parametrize("remove", [prune, erase, delete_only_the_task])
 def test_logs_go_with_their_task_and_cannot_be_written_afterwards(remove):
     task, other = a_task(State.COMPLETED, lease=3, finished_at=ago(100)), a_task(State.COMPLETED)
     late = entry(task, "late", lease=2)

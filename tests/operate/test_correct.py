@@ -435,7 +435,7 @@ def test_a_query_that_differs_in_each_run_is_only_compared_across_a_correction(c
     scripted.func.body, fixes = body, []
     result = scripted.enqueue(0)
     run_all(raise_errors=False)
-    if case == "position without a query":  # as the previous release has stored it
+    if case == "position without a query":  # as an older table format has it
         sql.on("default")("UPDATE dhara_step SET value = (value::jsonb - 'query')::text WHERE kind = 'EACH'", {})
     if case == "begun later":
         revive(result, arguments={"value": 1}), run_all(raise_errors=False)

@@ -553,7 +553,7 @@ def test_a_handler_may_snooze_for_something_that_can_change(effects, cause):
     assert (result.state, result.errors, "wallet" in effects) == ("PENDING", [], True)
 
 
-def test_a_failure_is_stored_if_its_handler_does_not_get_to_its_snooze(effects):
+def test_a_failed_fallback_is_stored_too_and_skips_the_snooze_after_it(effects):
     def body(context):
         with suppress(KeyError):
             try:

@@ -106,6 +106,7 @@ def test_new_migrations_do_not_block_writes_on_a_million_rows(filled, both, crew
         assert migrate.ends(within=2 * TIMEOUT) == 0, migrate.log
         during = took[before:]
         finished = database.value(done)
+        crews["present"].start()
         until(lambda: database.value(done) > finished + 10)
     newest = database.value("SELECT max(name) FROM django_migrations WHERE app = 'dhara'")
     assert newest == versions.newest_migration(both[1].folder)

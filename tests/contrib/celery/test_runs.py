@@ -398,7 +398,7 @@ def travel():
     return travel
 
 
-def test_a_revived_task_and_a_row_of_the_previous_release_do_not_expire(app, travel):
+def test_a_revived_task_and_a_row_of_an_older_table_format_do_not_expire(app, travel):
     task = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=200))
     revived, old = task.apply_async(expires=100), task.native.using(expires=100).enqueue()
     run_all(raise_errors=False)
