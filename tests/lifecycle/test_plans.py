@@ -94,7 +94,7 @@ def claim(execute, limit, wanted, view=FULL_SCAN):
         execute,
         "default",
         wanted,
-        uuid4(),
+        WORKER,
         limit=limit,
         suspects=1,
         lease_seconds=60.0,

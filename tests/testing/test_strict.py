@@ -26,7 +26,9 @@ def count_runs(context, steps):
     return context.lease
 
 
-@pytest.mark.parametrize("run", [run_all, run_one, lambda: async_to_sync(arun_all)()])
+@pytest.mark.parametrize(
+    "run", [run_all, run_one, lambda: async_to_sync(arun_all)(), lambda: run_all(raise_errors=None)]
+)
 def test_the_error_of_a_task_that_waits_for_a_retry_is_raised_once(run):
     flaky.enqueue()
     with pytest.raises(ZeroDivisionError, match=r"flaky waits for a retry.*raise_errors=False"):
