@@ -215,7 +215,6 @@ class BackendContext:
             SELECT id, name, host, version, lease_seconds, concurrency,
                    ARRAY(SELECT jsonb_array_elements_text(queues)) AS queues,
                    ARRAY(SELECT jsonb_array_elements_text(exclude_queues)) AS exclude,
-                   draining_at IS NOT NULL AS is_draining,
                    extract(epoch FROM statement_timestamp() - heartbeat_at)::float8 AS silent,
                    extract(epoch FROM statement_timestamp() - started_at)::float8 AS age, status
             FROM ({current.REPORTED_WORKERS} LIMIT {MAX_ROWS}) AS worker""")
@@ -227,4 +226,4 @@ class BackendContext:
     @property
     def claiming(self) -> list[Any]:
         """The live workers that accept new tasks, i.e. those that are not draining."""
-        return [worker for worker in self.alive if not worker.is_draining]
+        return [worker for worker in self.alive if worker.status == "alive"]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import transaction
-from django.db.models import Case, F, FloatField, Func, QuerySet, TextChoices, Value, When
+from django.db.models import Case, F, FloatField, Func, Q, QuerySet, TextChoices, Value, When
 from django.db.models.functions import Greatest, Now
 
 from django_dhara.database import sql
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 LOST_LEASES, LOST_SECONDS = 10, 300.0
 #: The maximum number of workers, and of paused queues, to read.
 MAX_ROWS = 10_000
+#: The database refuses the claims of these versions, so their workers count as draining; see migration 0030.
+REFUSED_VERSIONS = "^[01][.]"
 
 
 class Status(TextChoices):
@@ -60,7 +62,7 @@ def with_status(rows: QuerySet[Any]) -> QuerySet[Any]:
         When(stopped_at__isnull=False, then=Value(Status.STOPPED)),
         When(heartbeat_at__lt=_seconds_ago(lost_after), then=Value(Status.LOST)),
         When(heartbeat_at__lt=_seconds_ago(F("lease_seconds")), then=Value(Status.LATE)),
-        When(draining_at__isnull=False, then=Value(Status.DRAINING)),
+        When(Q(draining_at__isnull=False) | Q(version__regex=REFUSED_VERSIONS), then=Value(Status.DRAINING)),
         default=Value(Status.ALIVE),
     )
     queryset: QuerySet[Any] = rows.annotate(now=Now(), status=status)

@@ -331,7 +331,8 @@ _LOST_AFTER = f"greatest(lease_seconds * {fleet.LOST_LEASES}, {fleet.LOST_SECOND
 #: statuses alphabetically puts running workers first and lost workers last.
 REPORTED_WORKERS = f"""
     SELECT *, CASE WHEN NOT {is_alive_sql(_LOST_AFTER)} THEN 'lost' WHEN NOT {is_alive_sql()} THEN 'late'
-                   WHEN draining_at IS NOT NULL THEN 'draining' ELSE 'alive' END AS status
+                   WHEN draining_at IS NOT NULL OR version ~ '{fleet.REFUSED_VERSIONS}' THEN 'draining'
+                   ELSE 'alive' END AS status
     FROM dhara_worker
     WHERE (%(backend)s::text IS NULL OR backend = %(backend)s)
       AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}

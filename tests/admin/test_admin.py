@@ -502,13 +502,14 @@ def test_the_worker_list_shows_status_and_running_tasks(frozen_clock, client):
         ({}, "Alive"),
         ({"heartbeat_at": ago(31)}, "Late"),
         ({"draining_at": ago(1)}, "Draining"),
+        ({"version": "1.2.0"}, "Draining"),
         ({"stopped_at": ago(60)}, "Stopped"),
     ],
 )
 def test_a_worker_is_alive_late_draining_or_stopped(frozen_clock, client, columns, expected):
     a_worker(**columns)
     body = shown(client.get("/admin/dhara/worker/?status=all"))
-    assert re.search(rf"w1 box7:4711 2\.1\.0, [\w ]+ \W {expected}", body)
+    assert re.search(rf"w1 box7:4711 [\d.]+, [\w ]+ \W {expected}", body)
 
 
 def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):

@@ -138,8 +138,8 @@ def test_a_collapsed_section_stays_collapsed_after_a_refresh(browse, fleet):
     with browse() as page:
         often(page, f"/admin/dhara/worker/{BUSY}/change/")
         page.locator("#stacks summary").first.click()
-        Worker.objects.filter(pk=BUSY).update(version="0.9.9")
-        page.wait_for_selector("dd >> text=0.9.9")
+        Worker.objects.filter(pk=BUSY).update(version="2.9.9")
+        page.wait_for_selector("dd >> text=2.9.9")
         assert page.locator("#stacks details").first.get_attribute("open") is None
 
 

@@ -28,6 +28,12 @@ def test_reports_ready_tasks_without_a_live_worker(patient, frozen_patient, wait
     assert finding.backend == "default"
 
 
+def test_a_worker_of_version_1_serves_no_queue(patient, frozen_patient, worker, waits):
+    waits()
+    worker(version="1.2.0")
+    assert patient.has("dhara.D081")
+
+
 def test_finds_a_live_worker_among_1500_killed_ones(patient, frozen_patient, worker, waits):
     waits()
     worker(name="zeta")
