@@ -732,10 +732,10 @@ def test_naive_claim_query_can_exceed_its_limit(run):
     for name in ("hashjoin", "mergejoin", "material", "memoize", "hashagg", "sort"):
         run(f"SELECT 1; SET LOCAL enable_{name} = off; SELECT 1", {})
     changed = run(
-        """UPDATE dhara_task SET state = 'RUNNING', lease = 1, worker_id = id, lease_until = statement_timestamp()
+        """UPDATE dhara_task SET state = 'RUNNING', lease = 1, worker_id = %(worker)s, lease_until = now()
            WHERE id IN (SELECT id FROM dhara_task WHERE state = 'PENDING' LIMIT 10 FOR UPDATE SKIP LOCKED)
            RETURNING id""",
-        {},
+        {"worker": WORKER},
     )
     assert len(changed) > 10
 

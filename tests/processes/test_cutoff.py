@@ -24,7 +24,7 @@ PLACES = {
     "thread pool": (outlasting.hold_row_in_pool, ()),
     "child": (outlasting.hold_row, CHILDREN),
 }
-TAKE_OVER = "UPDATE dhara_task SET lease = lease + 1, lease_until = now() + '1 hour', worker_id = id"
+TAKE_OVER = "UPDATE dhara_task SET lease = lease + 1, lease_until = now() + '1 hour', worker_id = md5('other')::uuid"
 #: How to end the runs, given the database, the worker, and the programs that its children have started.
 ENDINGS = {
     "timeout": lambda database, *_: until(lambda: database.states() == {"PENDING"}),

@@ -101,7 +101,7 @@ def test_a_coroutine_is_stopped_without_its_neighbor(start, crew, database, add,
     if reason == "cancel":
         cancel(database, task, crew.id_of(worker))
     elif reason == "lost lease":
-        taken = "lease = lease + 1, worker_id = id, lease_until = now() + '1 h'"
+        taken = "lease = lease + 1, worker_id = md5('other')::uuid, lease_until = now() + '1 h'"
         database.rows(f"UPDATE dhara_task SET {taken} WHERE id = %s", task)
     where(database, "stopped cleaned up")
     mark(database, "go")

@@ -9,6 +9,7 @@ import pytest
 from django_dhara.compat import task_backends
 from django_dhara.database import notify, sql
 from django_dhara.database.session import Busy, Session
+from django_dhara.encoding.ids import new_worker_id
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import claims
 from django_dhara.worker.claim import claim_scope, listening, standby
@@ -32,7 +33,7 @@ class SteppedWorker:
         self.session.open()
         self.listening = listening.ListeningSession(options, "default", "test")
         self.coordinator = claims.ClaimCoordinator(
-            worker_row().id, QueueSelection("default"), options, self.runs, self.listening, Mock()
+            worker_row(id=new_worker_id()).id, QueueSelection("default"), options, self.runs, self.listening, Mock()
         )
         until(lambda: self.step(0) or self.listening.is_receiving)
 
