@@ -26,7 +26,7 @@ coverage_file() { echo "$PWD/build/coverage/$(hash_of_files)/$1/data"; }
 # record_coverage PART COMMAND...
 record_coverage() {
   if "$python" -c 'import sys; sys.exit(sys.version_info >= (3, 14))'; then
-    cannot_run "coverage: no Python 3.14 here, and older versions take too long to measure"
+    cannot_run "coverage: no Python 3.14 or later here, and older versions take too long to measure"
     return
   fi
   local -x COVERAGE_FILE

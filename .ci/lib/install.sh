@@ -8,7 +8,7 @@ python_of() { command -v "python3.$1"; }
 
 newest_python() {
   local minor
-  for minor in 14 13 12 11; do python_of "$minor" && return; done
+  for minor in 15 14 13 12 11; do python_of "$minor" && return; done
   return 1
 }
 
@@ -58,7 +58,8 @@ install_deploy_tools() {
 }
 
 # install_peers GROUP
-# Install other queues into a separate environment, because they may require an older version of Django.
+# Install other queues into a separate environment, because they may require Django 5.2, which does not support Python 3.15.
 install_peers() {
-  .venv/bin/uv venv -q --python "$python" "$work/$1" && .venv/bin/uv pip install -q --python "$work/$1" -e '.[test]' --group "$1"
+  python_of 14 >/dev/null || install_python 3.14
+  .venv/bin/uv venv -q --python "$(python_of 14 || echo "$python")" "$work/$1" && .venv/bin/uv pip install -q --python "$work/$1" -e '.[test]' --group "$1"
 }

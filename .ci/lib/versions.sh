@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # The stages that run some of the tests on other versions of Python, Django and PostgreSQL.
 
-# The other stages use Python 3.14, the newest Django, and the PostgreSQL of this machine.
-OTHER_VERSIONS=(py311-dj52 py312-dj60 py313-dj61 py314-dj52 py315-dj61 pg15 pg16 pg17 pg18)
+# The other stages use Python 3.15, the newest Django, and the PostgreSQL of this machine.
+OTHER_VERSIONS=(py311-dj52 py312-dj60 py313-dj61 py314-dj52 pg15 pg16 pg17 pg18)
 
 # on_version STAGE
 on_version() {

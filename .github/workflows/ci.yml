@@ -47,7 +47,7 @@ jobs:
     # .ci/run installs Debian's packages, which it can only do as root. Some tests need an init process to reap children,
     # and others create namespaces.
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g
     steps:
       - uses: actions/checkout@v5

@@ -1,14 +1,14 @@
 # syntax=docker/dockerfile:1
 # A Django project whose requirements are in requirements.txt. One image for the site, the workers and the migrations.
 # List psycopg[binary]>=3.2.3 there. It has libpq 17 or later, without which a slow cancel request freezes a worker.
-FROM python:3.13-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /build
 RUN python -m venv /venv
 COPY requirements.txt .
 RUN /venv/bin/pip install --requirement requirements.txt
 
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim-bookworm
 # tini is process 1 and collects the orphans of functions that start programs; a worker collects its own children only.
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends tini=0.19.* \
