@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -114,7 +114,7 @@ class _Undefined(type):
         return GenericAlias(cls, arguments)
 
     def __getattr__(cls, name: str) -> type:
-        if name.startswith(("_", "model_")):  # `typed.kind_of()` recognizes classes by such attributes
+        if name.startswith(("_", "model_")):  # `classes.kind_of()` recognizes classes by such attributes
             raise AttributeError(name)
         return cls
 
@@ -174,6 +174,10 @@ class FunctionAnnotations:
     def of_parameter(self, name: str) -> Annotation:
         """Return the annotation of a parameter of any kind. For `*args` and `**kwargs`, it applies to each item."""
         return self._by_parameter[name]
+
+    def count_other_keywords(self, names: Iterable[str]) -> int:
+        """Return how many of these keyword arguments go to `**kwargs`."""
+        return sum(name not in self._by_name for name in names)
 
     def __getitem__(self, argument: int | str) -> Annotation:
         if isinstance(argument, str):

@@ -27,7 +27,6 @@ from django.utils.functional import Promise
 from django_dhara.compat import DjangoTask, finish_imports, resolve_lazy
 from django_dhara.encoding import typed
 from django_dhara.encoding.annotations import Annotation
-from django_dhara.encoding.jsonb import Walk
 from django_dhara.encoding.restore import restore
 from django_dhara.encoding.tracebacks import clean_text, message_of
 from django_dhara.errors import PayloadError
@@ -130,7 +129,7 @@ class _Encoder:
         if cls is bytes:
             return ["typed", b64encode(value[: self._max_bytes]).decode(), "bytes"]
         if cls in _SCALARS:
-            return ["typed", *(typed.convert(value, _ANY_MODEL, "value", Walk(self._max_bytes)) or ())]
+            return ["typed", *typed.Converter(self._max_bytes).convert(value, _ANY_MODEL, "value")]
         return self._encode_other(cls, value)
 
     def _encode_other(self, cls: type, value: Any) -> list[Any]:

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import MISSING
 from typing import Any
 
-from django_dhara.encoding import payload, typed
+from django_dhara.encoding import notes, payload, typed
 from django_dhara.encoding.annotations import Annotation, FunctionAnnotations, annotations_of
 from django_dhara.encoding.json_reader import convert_value
-from django_dhara.encoding.jsonb import Walk, key_path
+from django_dhara.encoding.jsonb import key_path
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import PayloadError
 
@@ -80,15 +80,15 @@ def _find_previous(
     if previous is None or previous.types is None:
         return MISSING, None
     stored_values: dict[Any, Any] = {**dict(enumerate(previous.args)), **previous.kwargs}
-    notes: dict[Any, Any] = {**dict(enumerate(previous.types.args)), **previous.types.kwargs}
+    found: dict[Any, Any] = {**dict(enumerate(previous.types.args)), **previous.types.kwargs}
     alternative_keys = (
-        key for key in notes if type(key) is not type(argument) and annotations[key] is annotations[argument]
+        key for key in found if type(key) is not type(argument) and annotations[key] is annotations[argument]
     )
     key = argument if argument in stored_values else next(alternative_keys, None)
-    return stored_values.get(key, MISSING), notes.get(key)
+    return stored_values.get(key, MISSING), found.get(key)
 
 
-def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: Annotation, root: str) -> Any:
+def convert_edited(value: Any, stored_value: Any, note: notes.Note, annotation: Annotation, root: str) -> Any:
     """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types."""
     try:
         previous_value = restore(stored_value, note, annotation, load=False)
@@ -100,11 +100,11 @@ def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: 
         converted_previous = convert_value(stored_value, annotation, root)
     except PayloadError:  # the stored value does not match the annotation
         return convert_value(value, annotation, root)
-    _, new_note = typed.convert(converted_previous, annotation, root, Walk(2**31)) or (None, None)
+    _, new_note = typed.convert(converted_previous, annotation, root)
     # When comparing the old and new values, allow harmless differences: a list that becomes a tuple, or equal times
     # with different time zone names.
-    is_equal = converted_previous == previous_value and _models_in(new_note) >= _models_in(note)
-    if _types_in(new_note) != _types_in(note) and not is_equal:
+    is_equal = converted_previous == previous_value and _classes_in(new_note) >= _classes_in(note)
+    if notes.outline(new_note) != notes.outline(note) and not is_equal:
         raise PayloadError(
             f"{root}: the current value has types that the annotation of {annotation.label} does not determine, so a "
             "new value would lose them; make the annotation more specific, or pass the new value from Python"
@@ -112,29 +112,10 @@ def convert_edited(value: Any, stored_value: Any, note: typed.Note, annotation: 
     return convert_value(value, annotation, root)
 
 
-def _types_in(note: typed.Note) -> Any:
-    """Return a note without the details that an edit need not keep."""
-    match note:
-        case dict():
-            return {key: _types_in(inner) for key, inner in note.items()}
-        case ["datetime", _]:
-            return "datetime"
-        case ["pydantic", name, notes, _]:
-            return ["pydantic", name, _types_in(notes)]
-        case ["list" | "tuple", *notes]:
-            items = [_types_in(inner) for inner in notes]
-            return ["list", *(items[:1] if all(item == items[0] for item in items) else items)]
-    return [_types_in(inner) for inner in note] if isinstance(note, list) else note
-
-
-def _models_in(note: typed.Note) -> set[str]:
-    """Return the models in a note. Comparing values is not enough, because a proxy's instance equals its model's."""
-    match note:
-        case ["model", str(label), _]:
-            return {label.removeprefix(typed.ONE_OF_SEVERAL)}
-        case dict() | list():
-            return set().union(*map(_models_in, note.values() if isinstance(note, dict) else note))
-    return set()
+def _classes_in(note: notes.Note) -> set[str]:
+    """Comparing values is not enough, because a proxy's instance equals its model's, and a `QueryDict` a dict."""
+    containers = {part for part in notes.parts_of(note) if part in notes.CONTAINERS}
+    return containers | {label for label, _ in notes.models_in(note)}
 
 
 def _are_identical(first: Any, second: Any) -> bool:

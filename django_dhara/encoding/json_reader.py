@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -16,7 +15,9 @@ from django.apps import apps
 from django_dhara.compat import get_annotations
 from django_dhara.encoding import spellings, typed
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, underlying_types
-from django_dhara.encoding.jsonb import Refused, Walk, key_path, normalised, storable
+from django_dhara.encoding.classes import has_typed_class, kind_of, needs_note, pydantic_fields
+from django_dhara.encoding.hints import required_keys
+from django_dhara.encoding.jsonb import Refused, key_path, storable
 from django_dhara.encoding.user_text import UnclearText
 from django_dhara.errors import PayloadError, PayloadTooLarge
 
@@ -43,10 +44,9 @@ def convert_value(value: Any, annotation: Annotation, root: str, *, is_stored: b
         raise refusal.under(root) from None
     except (UnresolvedAnnotation, RecursionError) as error:
         raise PayloadError(f"{root}: {error}") from error
-    if converted is value or not is_stored or typed.convert(converted, annotation, root, Walk(2**31)):
-        return converted
-    # The value will be stored as plain JSON. Normalize it, because STRICT_JSON would reject a tuple.
-    return normalised(converted, root, Walk(2**31))
+    if converted is not value and is_stored:
+        typed.convert(converted, annotation, root)  # raises an error if the value could not be stored
+    return converted
 
 
 class _Location(NamedTuple):
@@ -124,8 +124,8 @@ class _Reader:
     def _find_scalar(self, hint: Any) -> spellings.Scalar | None:
         if hint not in self._scalars:
             # Bytes are stored as Base64 only if the annotation also has a type that JSON lacks.
-            is_text = hint is bytes and not typed.has_typed_class(self._root)
-            self._scalars[hint] = _scalar_for(str if is_text else hint)
+            is_text = hint is bytes and not has_typed_class(self._root)
+            self._scalars[hint] = spellings.TEXT_AS_BYTES if is_text else _scalar_for(hint)
         return self._scalars[hint]
 
     def _find_method(self, hint: Any, location: _Location) -> Callable[[Any, Any, _Location], Any]:
@@ -133,7 +133,7 @@ class _Reader:
         if cls in (Union, UnionType):
             return self._read_union
         if isinstance(cls, type):
-            kind = "typeddict" if hasattr(cls, "__required_keys__") else typed.kind_of(cls)
+            kind = "typeddict" if hasattr(cls, "__required_keys__") else kind_of(cls)
             kind = kind or next((name for base, name in _CONTAINERS if issubclass(cls, base)), None)
             if kind:
                 method: Callable[[Any, Any, _Location], Any] = getattr(self, f"_read_{kind}")
@@ -250,7 +250,7 @@ class _Reader:
             try:
                 values[name] = self.read(item, _substitute(field.value, hint), location.at(key_path(name), field))
             except _Mismatch as mismatch:
-                if not (typed.pydantic_fields(cls) and mismatch.reason.endswith(_NOT_JSON)):
+                if not (pydantic_fields(cls) and mismatch.reason.endswith(_NOT_JSON)):
                     raise
                 values[name] = item  # pydantic converts its own types, such as URLs
         return values
@@ -268,7 +268,7 @@ class _Reader:
         values = {key: item for key, item in value.items() if key not in names}
         for key in value.keys() & names.keys():
             field, item = self._root.of_field(cls, names[key]), value[key]
-            if any(map(typed.kind_of, field.classes)):  # pydantic cannot convert primary keys or enum member names
+            if any(map(kind_of, field.classes)):  # pydantic cannot convert primary keys or enum member names
                 with suppress(_Mismatch):  # a validator may accept the value; if not, pydantic reports the error
                     item = self.read(item, field.value, location.at(key_path(key), field))
             values[aliases[names[key]]] = item
@@ -286,15 +286,6 @@ _CONTAINERS: tuple[tuple[type, str], ...] = (
     (AbstractSet, "set"),
     (Iterable, "list"),
 )
-
-
-def required_keys(cls: Any) -> dict[str, bool]:
-    """Return for each key of a TypedDict whether it is required."""
-    required = {}
-    for name, source in get_annotations(cls).items():
-        marker = re.search(r"\b(Not)?Required\[", str(source))  # `__required_keys__` ignores string annotations
-        required[name] = not marker[1] if marker else name in cls.__required_keys__
-    return required
 
 
 def _definition_of(hint: Any, label: str) -> Any:
@@ -326,7 +317,7 @@ def _scalar_for(hint: Any) -> spellings.Scalar | None:
     if not isinstance(hint, type):
         return None
     cls: Any = hint
-    kind = typed.kind_of(cls)
+    kind = kind_of(cls)
     if kind == "enum":
         return spellings.member_of(cls)
     if kind == "model":
@@ -339,14 +330,14 @@ def _scalar_for(hint: Any) -> spellings.Scalar | None:
 def _best_of(candidates: list[Any], value: Any, location: _Location) -> Any:
     """Choose the best result when one JSON value can be converted to several members of a union."""
     classes = {
-        type(candidate) for candidate in candidates if typed.kind_of(type(candidate)) not in (None, "namedtuple")
+        type(candidate) for candidate in candidates if kind_of(type(candidate)) not in (None, "namedtuple")
     }
     if len(classes) > 1:
         names = " and ".join(sorted(cls.__qualname__ for cls in classes))
         raise _Mismatch(location, f"{_quote(value)} is ambiguous, because it matches {names}")
     return max(
         candidates,
-        key=lambda candidate: (type(candidate) in classes, typed.needs_note(type(candidate)), candidate != value),
+        key=lambda candidate: (type(candidate) in classes, needs_note(type(candidate)), candidate != value),
     )
 
 

@@ -1,7 +1,7 @@
 """Normalizes values for PostgreSQL's jsonb and Python's json. All functions are pure.
 
 PostgreSQL aborts the caller's transaction if it rejects a value, so such values are rejected here, before any SQL runs.
-Values that would change when stored are converted here, so that `enqueue` and `get_result` return the same values:
+Metadata, progress and checkpoints have no type notes, so they are converted here to what is read back:
 
 - jsonb stores numbers as decimals, so -0.0 becomes 0.0. All other floats keep their value and type; see `compact()`.
 - jsonb does not preserve the order of keys.
@@ -20,28 +20,30 @@ from decimal import Decimal
 from enum import Enum
 from itertools import islice
 from json import JSONEncoder
-from math import copysign, isfinite
+from math import isfinite
 from typing import Any
 
 from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 
 __all__ = [
+    "LEAVES",
     "MAX_DEPTH",
     "MAX_DIGITS",
     "SCALARS",
     "UNSTORABLE_CHARACTERS",
     "Refused",
     "Walk",
+    "base_value",
     "class_name",
     "compact",
     "expand_floats",
     "fitting",
     "key_path",
-    "key_text",
     "normalise_leaf",
     "normalised",
     "scalar",
     "storable",
+    "unsupported",
 ]
 
 #: The maximum nesting depth of lists and objects, counted from the argument list. PostgreSQL can parse about 10,000
@@ -132,13 +134,11 @@ class Walk:
     most `max_bytes` steps.
     """
 
-    __slots__ = ("has_converted", "left", "max_bytes", "mend", "strict")
+    __slots__ = ("left", "max_bytes", "needs_text_keys")
 
-    def __init__(self, max_bytes: int, *, strict: bool = False, mend: bool = False) -> None:
+    def __init__(self, max_bytes: int, *, needs_text_keys: bool = False) -> None:
         self.left = self.max_bytes = max_bytes
-        self.strict = strict
-        self.mend = mend
-        self.has_converted = False
+        self.needs_text_keys = needs_text_keys
 
     def charge(self, size: int) -> None:
         self.left -= size
@@ -149,16 +149,6 @@ class Walk:
         if depth > MAX_DEPTH:
             raise Refused(f"the value is nested more than {MAX_DEPTH} levels deep or contains itself; flatten it")
         self.charge(size)
-
-    def converts(self, what: str) -> None:
-        self.has_converted = True
-        if self.strict:
-            raise Refused(f"{what}; strict mode does not allow values that change when stored")
-
-    def mended(self, instead: Any, reason: str) -> Any:
-        if self.mend:
-            return instead
-        raise Refused(reason)
 
 
 class Refused(Exception):
@@ -216,22 +206,17 @@ def _dict(value: Mapping[Any, Any], walk: Walk, depth: int) -> dict[str, Any]:
 
 def _key(key: Any, walk: Walk, depth: int) -> str:
     cls = type(key)
+    if walk.needs_text_keys and not issubclass(cls, str):
+        raise Refused("this key would be read back as a string; use str(key), or a list of pairs")
     if issubclass(cls, Sequence | Mapping) and not issubclass(cls, str | bytes):
         raise Refused(f"{class_name(cls)} cannot be a JSON key; use a list of pairs instead", PayloadTypeError)
     # Do not charge this step to the size budget, because it would overcount. As a value, 1e300 is stored with 301
     # digits, but as a key it is stored as the short text "1e+300".
-    plain = normalise_leaf(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
-    walk.has_converted |= cls is bytes
+    plain = normalise_leaf(key, Walk(sys.maxsize), depth)
     if type(plain) is not str:
-        walk.converts(f"a key of type {class_name(cls)} would be stored as a str")
         plain = _encode(None if plain is None else key)
     walk.charge(len(plain))
     return plain
-
-
-def key_text(key: object) -> str:
-    """Return the text under which a valid key is stored."""
-    return _key(key, Walk(sys.maxsize, mend=True), 1)
 
 
 def _describe_collision(value: Mapping[Any, Any], walk: Walk, depth: int) -> str:
@@ -249,16 +234,16 @@ def _str(value: str, walk: Walk, depth: int) -> str:
     walk.left -= len(value)
     if walk.left < 0:
         walk.charge(0)
-    return value if value.isascii() and "\0" not in value else _non_ascii_str(value, walk)
+    return value if value.isascii() and "\0" not in value else _non_ascii_str(value)
 
 
-def _non_ascii_str(value: str, walk: Walk) -> Any:
+def _non_ascii_str(value: str) -> str:
     match = UNSTORABLE_CHARACTERS.search(value)
     if match is None:
         return value
     character = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
     reason = f"found {character} at index {match.start()}, which PostgreSQL cannot store; remove it or use base64"
-    return walk.mended(storable(value), reason)
+    raise Refused(reason)
 
 
 def _int(value: int, walk: Walk, depth: int) -> int:
@@ -280,30 +265,19 @@ def _float(value: float, walk: Walk, depth: int) -> Any:
     return value if 0.0 < value < 1e16 or -1e16 < value < 0.0 else _special_float(value, walk)
 
 
-def _special_float(value: float, walk: Walk) -> Any:
+def _special_float(value: float, walk: Walk) -> float:
     if not isfinite(value):
-        return walk.mended(None, f"{value} (float) is not valid in JSON; use None or a str instead")
+        raise Refused(f"{value} (float) is not valid in JSON; use None or a str instead")
     if value:
         walk.charge(Decimal(value).adjusted())
-        return value
-    if copysign(1.0, value) < 0:
-        walk.converts("-0.0 would be read back as 0.0")
-    return 0.0
+    return value or 0.0
 
 
-def _bytes(value: bytes, walk: Walk, depth: int) -> Any:
-    walk.converts("bytes would be stored as a str")
+def _bytes(value: bytes, walk: Walk, depth: int) -> str:
     try:
-        text = bytes.decode(value, "utf-8")
+        return _str(bytes.decode(value, "utf-8"), walk, depth)
     except UnicodeDecodeError:
-        reason = "the bytes are not UTF-8; use value.hex() or base64"
-        text = walk.mended(bytes.decode(value, "utf-8", "backslashreplace"), reason)
-    return _str(text, walk, depth)
-
-
-def _tuple(value: tuple[Any, ...], walk: Walk, depth: int) -> list[Any]:
-    walk.converts("a tuple would be stored as a list")
-    return _list(value, walk, depth)
+        raise Refused("the bytes are not UTF-8; use value.hex() or base64") from None
 
 
 def _unchanged(value: Any, walk: Walk, depth: int) -> Any:
@@ -311,47 +285,39 @@ def _unchanged(value: Any, walk: Walk, depth: int) -> Any:
 
 
 def _other(value: Any, walk: Walk, depth: int) -> Any:
+    if issubclass(type(value), Enum):
+        raise unsupported(value)
+    return normalise_leaf(base_value(value, walk), walk, depth)
+
+
+def base_value(value: Any, walk: Walk) -> Any:
+    """Convert a mapping, a sequence or an instance of a subclass to the built-in type. Raises `Refused`."""
     # Use type() rather than isinstance(), because a lazy object reports the class of the value that it wraps, but
     # cannot be used as an instance of that class.
     cls = type(value)
-    if not issubclass(cls, Enum):
-        for base, plain, rule in _BY_BASE:
-            if issubclass(cls, base):
-                walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
-                return rule(_read(plain, value, walk), walk, depth)
-    raise Refused(_describe_unsupported(value), PayloadTypeError)
-
-
-def _read(plain: Callable[[Any, int], Any], value: Any, walk: Walk) -> Any:
+    if (read := next((read for base, read in _BY_BASE if issubclass(cls, base)), None)) is None:
+        raise unsupported(value)
     try:
-        return plain(value, max(walk.left, 0) + 1)
+        return read(value, max(walk.left, 0) + 1)
     except Exception as error:
-        raise Refused(f"{class_name(type(value))} could not be read: {type(error).__name__}") from error
+        raise Refused(f"{class_name(cls)} could not be read: {type(error).__name__}") from error
 
 
 _Rule = Callable[[Any, Walk, int], Any]
 
-_RULES: dict[type, _Rule] = {
-    str: _str,
-    int: _int,
-    bool: _unchanged,
-    type(None): _unchanged,
-    float: _float,
-    list: _list,
-    dict: _dict,
-    tuple: _tuple,
-    bytes: _bytes,
-}
+#: The rules for the types that never need a type note.
+LEAVES: dict[type, _Rule] = {str: _str, int: _int, bool: _unchanged, type(None): _unchanged}
+_RULES: dict[type, _Rule] = {**LEAVES, float: _float, list: _list, dict: _dict, tuple: _list, bytes: _bytes}
 
-#: Rules for subclasses of the JSON types, in the order in which Django checks them. Each entry has a function that
-#: extracts the plain value without calling methods that the subclass may override.
-_BY_BASE: tuple[tuple[type, Callable[[Any, int], Any], _Rule], ...] = (
-    (Mapping, lambda value, limit: dict(islice(value.items(), limit)), _dict),
-    (bytes, lambda value, limit: value, _bytes),
-    (str, lambda value, limit: str.__str__(value), _str),
-    (int, lambda value, limit: int.__index__(value), _int),
-    (float, lambda value, limit: float.__float__(value), _float),
-    (Sequence, lambda value, limit: list(islice(value, limit)), _list),
+#: The bases of other JSON types, in the order in which Django checks them. Each entry has a function that extracts the
+#: plain value without calling methods that a subclass may override.
+_BY_BASE: tuple[tuple[type, Callable[[Any, int], Any]], ...] = (
+    (Mapping, lambda value, limit: dict(islice(value.items(), limit))),
+    (bytes, lambda value, limit: bytes.__bytes__(value)),
+    (str, lambda value, limit: str.__str__(value)),
+    (int, lambda value, limit: int.__index__(value)),
+    (float, lambda value, limit: float.__float__(value)),
+    (Sequence, lambda value, limit: list(islice(value, limit))),
 )
 
 #: Advice on what to pass instead, keyed by the name of a class or base class. Using names avoids importing the classes.
@@ -378,12 +344,12 @@ _REMEDIES = {
     "django.contrib.auth.models.AnonymousUser": "pass None if the user is not logged in",
     "django.utils.functional.Promise": "use str(value)",
     "django.utils.functional.LazyObject": "use the object's primary key, or the value that it wraps",
-    "django_dhara.tasks.results.TaskResult": "use its id; a result can only be passed directly or in a list or dict",
+    "django_dhara.tasks.results.TaskResult": "use its id; a result can only be an argument, or in a list or dict",
     "builtins.object": "use str, int, float, bool, None, or lists and dicts of them",
 }
 
 
-def _describe_unsupported(value: object) -> str:
+def unsupported(value: object) -> Refused:
     cls = type(value)
     subject, bases = class_name(cls), cls.__mro__
     if "django.utils.functional.LazyObject" in map(class_name, bases):  # this module does not import Django
@@ -391,7 +357,8 @@ def _describe_unsupported(value: object) -> str:
             wrapped = value.__class__
             subject, bases = f"a {cls.__name__} that wraps {class_name(wrapped)}", (*wrapped.__mro__[:-1], *bases)
     names = (f"{base.__module__}.{base.__qualname__}" for base in bases)
-    return f"{subject} is not a JSON type; {next(_REMEDIES[name] for name in names if name in _REMEDIES)}"
+    remedy = next(_REMEDIES[name] for name in names if name in _REMEDIES)
+    return Refused(f"{subject} is not a JSON type; {remedy}", PayloadTypeError)
 
 
 def class_name(cls: type) -> str:

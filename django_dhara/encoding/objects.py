@@ -20,8 +20,8 @@ from django.core.exceptions import ValidationError
 from django.db.models import Model
 from django.utils.timezone import get_default_timezone, is_naive, make_aware
 
+from django_dhara.encoding.notes import ONE_OF_SEVERAL, Note
 from django_dhara.encoding.payload import Encoded
-from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note
 
 #: The maximum number of instances by which one task can be found.
 MAX_LISTED = 1000
@@ -79,6 +79,8 @@ def _find(value: Any, note: Note, path: tuple[str | int, ...]) -> Iterator[Refer
         case ["model", str(label), str() | None as database], int() | str():
             with suppress(LookupError, ValueError):  # the model was removed or renamed
                 yield Reference(path, apps.get_model(label.removeprefix(ONE_OF_SEVERAL)), str(value), database)
+        case ["classes" | "OrderedDict" | "Counter" | "MultiValueDict" | "deque", inner, *_], _:
+            yield from _find(value, inner, path)
         case ["list" | "tuple" | "set" | "frozenset", *notes], list() if any(isinstance(n, list) for n in notes):
             for index, item in enumerate(value if len(notes) == 1 else value[: len(notes)]):
                 yield from _find(item, notes[index % len(notes)], (*path, index))

@@ -4,13 +4,14 @@
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from hashlib import blake2b
 from json import JSONDecoder, JSONEncoder
 from typing import Any, NamedTuple, NoReturn
 from unicodedata import category
 
 from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, expand_floats, fitting, normalised, scalar
+from django_dhara.encoding.notes import in_order
 from django_dhara.encoding.tracebacks import clean_text, describe_exception, message_of
 from django_dhara.errors import PayloadError, PayloadTypeError
 from django_dhara.states import STORED_AS_NULL
@@ -26,12 +27,12 @@ __all__ = [
     "describe_exception",
     "encode",
     "encode_metadata",
-    "encode_result",
+    "encode_scalars",
     "encode_value",
+    "from_plain",
     "is_typed",
     "plain",
     "read",
-    "storable_result",
     "types_of",
     "without_types",
 ]
@@ -45,7 +46,7 @@ TYPED_MARK = "This task has typed arguments, which need a newer django_dhara."
 
 
 class Types(NamedTuple):
-    """The type notes of a call's arguments, which record their original Python types; see `typed.py`."""
+    """The type notes of a call's arguments, which record their original Python types; see `notes.py`."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -62,8 +63,8 @@ class Encoded:
     types: Types | None = None
     #: The arguments with their original types, if there are type notes and the call was encoded in this process.
     values: tuple[list[Any], dict[str, Any]] | None = None
-    #: Whether a value has lost its type, as a tuple or an integer key does.
-    is_altered: bool = field(default=False, compare=False)
+    #: The ids of the tasks whose results are among the arguments, if the call was encoded in this process.
+    inputs: tuple[str, ...] = ()
 
     @property
     def received(self) -> tuple[list[Any], dict[str, Any]]:
@@ -71,14 +72,8 @@ class Encoded:
         return self.values or (self.args, self.kwargs)
 
 
-def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, strict: bool = False) -> Encoded:
-    """Check the arguments of a call, and convert them to the form in which PostgreSQL returns them.
-
-    Args:
-        args: the positional arguments.
-        kwargs: the keyword arguments.
-        max_bytes: the maximum size of the JSON text, in bytes.
-        strict: reject values that storage would alter, instead of converting them.
+def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int) -> Encoded:
+    """Convert arguments that need no type notes to the form in which PostgreSQL returns them.
 
     Raises:
         PayloadTypeError: JSON has no equivalent for a value's type.
@@ -86,16 +81,17 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
         PayloadError: a value cannot be stored or read back (see `jsonb`), two keys have the same text, or the nesting
             exceeds `MAX_DEPTH`. Each message begins with the path of the value, such as `kwargs.order.lines[2]`.
     """
-    if (text := _encode_scalars(args, kwargs)) and len(text) <= max_bytes:
+    if (text := encode_scalars(args, kwargs)) and len(text) <= max_bytes:
         return Encoded(list(args), dict(kwargs), text)
-    walk = Walk(max_bytes, strict=strict)
-    plain_args = normalised(list(args), "args", walk)
-    plain_kwargs = normalised(dict(kwargs), "kwargs", walk)
-    text = compact({"args": plain_args, "kwargs": plain_kwargs})
-    return Encoded(plain_args, plain_kwargs, fitting(text, "the arguments", max_bytes), is_altered=walk.has_converted)
+    walk = Walk(max_bytes)
+    return from_plain(normalised(list(args), "args", walk), normalised(dict(kwargs), "kwargs", walk), max_bytes)
 
 
-def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def from_plain(args: list[Any], kwargs: dict[str, Any], max_bytes: int) -> Encoded:
+    return Encoded(args, kwargs, fitting(compact({"args": args, "kwargs": kwargs}), "the arguments", max_bytes))
+
+
+def encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """A fast path for the common case in which every argument is a small scalar. Returns None for any other call."""
     texts: list[Any] = [*map(scalar, args)]
     keyword_pairs = (
@@ -128,6 +124,9 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     # the number of brackets does, and that is rare.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
+    match row.get("types"):
+        case {"order": [*order]} if all(type(position) is int for position in order):
+            return args, in_order(kwargs, order)
     return args, kwargs
 
 
@@ -173,18 +172,19 @@ def canonical_hash(encoded: Encoded) -> bytes:
     return blake2b(text.encode(), digest_size=16).digest()
 
 
-def encode_value(value: object, name: str, *, max_bytes: int) -> str:
+def encode_value(value: object, name: str, *, max_bytes: int, needs_text_keys: bool = False) -> str:
     """Encode one value, such as a checkpoint or progress, as JSON text by the rules of `encode`.
 
     Args:
         value: any object that JSON can hold.
         name: the name of the value, used as the start of the path in error messages.
         max_bytes: the maximum size of the JSON text, in bytes.
+        needs_text_keys: refuse keys that would become strings.
 
     Raises:
         PayloadError: as in `encode`.
     """
-    return fitting(compact(normalised(value, name, Walk(max_bytes))), name, max_bytes)
+    return fitting(compact(normalised(value, name, Walk(max_bytes, needs_text_keys=needs_text_keys))), name, max_bytes)
 
 
 #: The metadata keys that are reserved for the trace context, a schedule's slot, and `stored_options`.
@@ -203,37 +203,6 @@ def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
     for key in OWN_KEYS.keys() & metadata.keys():
         raise PayloadError(f"metadata has the key {key!r}, which is reserved for {OWN_KEYS[key]}")
     return encode_value(metadata, "metadata", max_bytes=max_bytes)
-
-
-def encode_result(value: object, *, max_bytes: int) -> str:
-    """Encode a function's return value as JSON text; see `encode_value`."""
-    return encode_value(value, "result", max_bytes=max_bytes)
-
-
-def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
-    """Return JSON text for any return value, and a one-line warning if the value had to be changed.
-
-    A finished task must not run again because of its return value, so this function never raises an exception. It even
-    catches KeyboardInterrupt and SystemExit, which is safe because the worker's signal handlers only set a flag.
-
-    NUL characters become U+FFFD, lone surrogates and undecodable bytes become escape sequences, and NaN and infinities
-    become null. A value that JSON cannot represent, or that exceeds `max_bytes`, is stored as null.
-
-    Args:
-        value: the return value.
-        max_bytes: the maximum size of the JSON text, in bytes.
-    """
-    if value is None:
-        return "null", None
-    try:
-        return encode_result(value, max_bytes=max_bytes), None
-    except BaseException as error:  # noqa: BLE001 - it may run user code; see the docstring
-        first = message_of(error)
-    try:
-        plain = normalised(value, "result", Walk(max_bytes, mend=True))
-        return fitting(compact(plain), "result", max_bytes), _one_line(f"changed to be storable: {first}")
-    except BaseException as error:  # noqa: BLE001 - this may also run user code
-        return "null", not_stored_warning(error)
 
 
 def not_stored_warning(error: BaseException) -> str:

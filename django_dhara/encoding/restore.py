@@ -1,15 +1,17 @@
-"""Rebuilds values from their plain JSON form and their type note. `typed.py` describes the notes."""
+"""Rebuilds values from their plain JSON form and their type note. `notes.py` describes the notes."""
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import MISSING, fields
-from datetime import date, datetime, time, timedelta
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import fields
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import partial
+from importlib import import_module
 from itertools import repeat
 from pathlib import Path
 from typing import Any
@@ -19,13 +21,16 @@ from zoneinfo import ZoneInfo
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError, router
-from django.db.models import Model
+from django.db.models import Model, QuerySet
+from django.http import QueryDict
+from django.utils.datastructures import MultiValueDict
 from django.utils.dateparse import parse_duration
 
-from django_dhara.compat import signature
+from django_dhara.encoding import records
 from django_dhara.encoding.annotations import Annotation
-from django_dhara.encoding.ordered import SortedSet, restore_set
-from django_dhara.encoding.typed import ONE_OF_SEVERAL, Note, classes_of_kind, field_adapter
+from django_dhara.encoding.classes import classes_of_kind, create_dataclass, create_pydantic, field_adapter
+from django_dhara.encoding.notes import ONE_OF_SEVERAL, Note, in_order, note_at
+from django_dhara.encoding.ordered import restore_set
 from django_dhara.errors import (
     InstanceMissing,
     LeaseLost,
@@ -70,6 +75,9 @@ def restore(plain: Any, note: Note, annotation: Annotation, *, load: bool, rows:
 class _Restorer:
     def __init__(self, load: bool, rows: list[RowKey] | None) -> None:
         self._load, self._rows = load, rows
+        self._records: list[Any] = []
+        #: The fields whose annotations have changed, by the position of their class's record.
+        self._changed: dict[int, list[str]] = {}
 
     def restore(self, plain: Any, note: Note, annotation: Annotation) -> Any:
         if note is None:
@@ -79,6 +87,8 @@ class _Restorer:
             return _SCALARS[kind](plain, *details)
         if kind in _COLLECTIONS:
             return _COLLECTIONS[kind](self._restore_items(plain, details, annotation))
+        if kind in _WRAPPERS:
+            return _WRAPPERS[kind](self.restore(plain, details[0], annotation), *details[1:])
         if kind not in _OTHER_KINDS:
             raise PayloadError(f"The type {kind!r} is unknown. You may need a newer version of django_dhara.")
         return getattr(self, f"_restore_{kind}")(plain, annotation, *details)
@@ -87,67 +97,92 @@ class _Restorer:
         if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "model":
             return self._restore_models(items, annotation, *notes[0][1:])
         if len(notes) == 1 and isinstance(notes[0], list) and notes[0][0] == "mostly":
-            notes = [_note_at(notes[0], str(index)) for index in range(len(items))]
+            notes = [note_at(notes[0], str(index)) for index in range(len(items))]
         pairs = zip(items, repeat(notes[0], len(items)) if len(notes) == 1 else notes, strict=True)
         return [self.restore(item, note, annotation) for item, note in pairs]
 
-    def _restore_dict(self, plain: dict[str, Any], annotation: Annotation, values: Any, keys: Any) -> dict[Any, Any]:
-        def restore_entry(stored: Any, notes: Any, key: str) -> Any:
-            return self.restore(stored, _note_at(notes, key), annotation)
+    def _restore_classes(self, plain: Any, annotation: Annotation, note: Note, class_records: list[Any]) -> Any:
+        self._records = class_records
+        return self.restore(plain, note, annotation)
 
-        return {restore_entry(key, keys, key): restore_entry(item, values, key) for key, item in plain.items()}
+    def _restore_dict(
+        self, plain: dict[str, Any], annotation: Annotation, values: Any, keys: Any, order: list[int] | None = None
+    ) -> dict[Any, Any]:
+        plain, restore = in_order(plain, order), self.restore
+        if values is None and keys is None:
+            return dict(plain)
+        return {
+            restore(key, note_at(keys, key), annotation): restore(item, note_at(values, key), annotation)
+            for key, item in plain.items()
+        }
 
     def _restore_json(self, text: str, annotation: Annotation, note: Note) -> Any:
         return self.restore(json.loads(text), note, annotation)
 
-    def _restore_enum(self, plain: Any, annotation: Annotation, name: str, note: Note) -> Any:
+    def _restore_enum(
+        self, plain: Any, annotation: Annotation, name: str, note: Note, record: int | None = None
+    ) -> Any:
         value = self.restore(plain, note, annotation)
-        is_plain = annotation.expects_plain(value, name.removeprefix(ONE_OF_SEVERAL).rpartition(".")[2])
-        if is_plain or (isinstance(value, (str, int)) and not classes_of_kind("enum", annotation)):
+        equals_value, names = (isinstance(value, str | int), {}) if record is None else self._records[record]
+        short_name = name.removeprefix(ONE_OF_SEVERAL).rpartition(".")[2]
+        if equals_value and (annotation.expects_plain(value, short_name) or not classes_of_kind("enum", annotation)):
             # The annotation has no enum, so the function expects the plain value. `enqueue()` passes it the same way.
             return value
-        return _find_class("enum", name, annotation)(value)
+        member = _find_class("enum", name, annotation)(value)
+        if (member_name := names.get(records.member_key(plain))) is not None:
+            records.check_member(member, value, member_name)
+        return member
 
     def _restore_member(self, plain: str, annotation: Annotation, name: str) -> Any:
         return _find_class("enum", name, annotation)[plain]
 
-    def _restore_dataclass(self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any) -> Any:
+    def _restore_dataclass(
+        self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, record: int | None = None
+    ) -> Any:
         cls = _find_class("dataclass", name, annotation)
-        values = self._restore_fields(cls, [field.name for field in fields(cls)], plain, notes, annotation)
-        if _is_created_from_fields(cls):
-            names = [field.name for field in fields(cls) if field.init and field.name in values]
-            instance = cls(**{field: _shallow_copy(values[field]) for field in names})
-        else:
-            instance, values = cls.__new__(cls), _with_defaults(cls, values)
-        # Overwrite any changes made by `__post_init__`. It already ran on these values before the task was enqueued.
-        for field, value in values.items():
-            object.__setattr__(instance, field, value)
-        return instance
+        names = [field.name for field in fields(cls)]
+        return create_dataclass(cls, self._restore_fields(cls, names, plain, notes, annotation, record))
 
-    def _restore_namedtuple(self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any) -> Any:
+    def _restore_namedtuple(
+        self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, record: int | None = None
+    ) -> Any:
         cls = _find_class("namedtuple", name, annotation)
-        return cls(**self._restore_fields(cls, cls._fields, plain, notes, annotation))
+        return cls(**self._restore_fields(cls, cls._fields, plain, notes, annotation, record))
 
     def _restore_pydantic(
-        self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, unset: list[str]
+        self, plain: dict[str, Any], annotation: Annotation, name: str, notes: Any, unset: list[str], *more: Any
     ) -> Any:
         """Rebuild a pydantic model without running its validators, which already ran before the task was enqueued."""
         cls = _find_class("pydantic", name, annotation)
-        names = list(plain) if cls.model_config.get("extra") == "allow" else list(cls.model_fields)
-        values = self._restore_fields(cls, names, plain, notes, annotation)
-        return _create_pydantic(cls, values, values.keys() - unset)
+        record, extra = more or (None, plain)  # table formats 3 to 6 do not say which values were extra
+        names = dict.fromkeys([*cls.model_fields, *(extra if cls.model_config.get("extra") == "allow" else ())])
+        values = self._restore_fields(cls, names, plain, notes, annotation, record)
+        return create_pydantic(cls, values, values.keys() - unset)
 
     def _restore_fields(
-        self, cls: type, names: Sequence[str], plain: dict[str, Any], notes: dict[str, Note], annotation: Annotation
+        self, cls: type, names: Collection[str], plain: Any, notes: Any, annotation: Annotation, record: int | None
     ) -> dict[str, Any]:
-        """Restore the stored fields, skipping any that have since been removed from the class."""
-        return {
-            name: field_adapter(cls, name).validate_json(json.dumps(plain[name]))
-            if notes.get(name) == "validate"
-            else self.restore(plain[name], notes.get(name), annotation.of_field(cls, name))
-            for name in names
-            if name in plain
-        }
+        """Restore the stored fields, and check that they still mean what they did."""
+        values = {}
+        for name in filter(plain.__contains__, names):
+            match notes.get(name):
+                case None:
+                    values[name] = plain[name]
+                case "validate" | ["validate", _] as note:
+                    dumped = plain[name] if note == "validate" else self.restore(plain[name], note[1], annotation)
+                    values[name] = field_adapter(cls, name).validate_json(json.dumps(dumped))
+                case note:
+                    values[name] = self.restore(plain[name], note, annotation.of_field(cls, name))
+        if len(values) < len(plain):
+            records.check_not_removed(cls, plain, names)
+        for name in filter(values.__contains__, self._changed_fields(cls, record)):
+            records.check_type(values[name], annotation.of_field(cls, name))
+        return values
+
+    def _changed_fields(self, cls: type, record: int | None) -> list[str]:
+        if record is not None and record not in self._changed:
+            self._changed[record] = records.changed_fields(cls, self._records[record])
+        return [] if record is None else self._changed[record]
 
     def _restore_model(self, key: Any, annotation: Annotation, label: str, database: str | None) -> Model:
         return self._restore_models([key], annotation, label, database)[0]
@@ -161,82 +196,6 @@ class _Restorer:
         if self._load:
             return _load(cls, [_primary_key(cls, key) for key in keys], database)
         return [deferred_instance(cls, key, database) for key in keys]
-
-
-def _note_at(notes: Any, key: str) -> Note:
-    if isinstance(notes, list) and notes[0] == "mostly":
-        return notes[2].get(key, notes[1])
-    return notes.get(key) if isinstance(notes, dict) else notes
-
-
-@lru_cache(maxsize=1000)
-def _is_created_from_fields(cls: Any) -> bool:
-    """Return whether a dataclass can be rebuilt by passing its fields to its constructor.
-
-    This is False for a pydantic dataclass, because its constructor would validate the values again.
-    """
-    try:
-        signature(cls).bind(**{field.name: None for field in fields(cls) if field.init})
-    except TypeError:
-        return False
-    return not hasattr(cls, "__pydantic_validator__")
-
-
-def _shallow_copy(value: Any) -> Any:
-    """Copy a list, dict or set, so that a constructor cannot modify the original in place."""
-    return value.copy() if type(value) in (list, dict, set, SortedSet) else value
-
-
-def _with_defaults(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
-    """Fill in default values for fields that were added to the dataclass after the value was stored."""
-    defaults = {}
-    for field in fields(cls):
-        if field.name in values:
-            continue
-        default = field.default if field.default_factory is MISSING else field.default_factory()
-        if default is not MISSING and not hasattr(default, "get_default"):
-            defaults[field.name] = default
-        elif default is not MISSING and not default.is_required():  # pydantic's `Field()`
-            defaults[field.name] = _pydantic_default(default, values)
-        elif field.init:
-            raise _missing_field(cls, field.name)
-    return values | defaults
-
-
-def _create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> Any:
-    """Create a pydantic model the way unpickling does.
-
-    `model_construct()` is not used, because it can mistake the name of one field for the alias of another.
-    """
-    known: dict[str, Any] = {}
-    for name, info in cls.model_fields.items():
-        if name not in values and info.is_required():
-            raise _missing_field(cls, name)
-        known[name] = values[name] if name in values else _pydantic_default(info, known)
-    extra = {name: value for name, value in values.items() if name not in known}
-    instance = cls.__new__(cls)
-    instance.__setstate__(
-        {
-            "__dict__": {name: _shallow_copy(value) for name, value in known.items()},
-            "__pydantic_extra__": extra if cls.model_config.get("extra") == "allow" else None,
-            "__pydantic_fields_set__": fields_set,
-            "__pydantic_private__": None,
-        }
-    )
-    instance.model_post_init(None)  # initializes the private attributes
-    # Overwrite any changes made by `model_post_init()`. It already ran on these values before the task was enqueued.
-    vars(instance).update(known)
-    return instance
-
-
-def _pydantic_default(info: Any, values: dict[str, Any]) -> Any:
-    if getattr(info, "default_factory_takes_validated_data", False):  # new in pydantic 2.10
-        return info.default_factory(values)
-    return info.get_default(call_default_factory=True)
-
-
-def _missing_field(cls: type, name: str) -> PayloadError:
-    return PayloadError(f"{cls.__qualname__}.{name} is missing. Give new fields a default.")
 
 
 def deferred_instance(cls: type[Model], key: Any, database: str) -> Model:
@@ -261,34 +220,45 @@ def _key_values(cls: type[Model], key: Any) -> dict[str, Any]:
 def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
     rows = cls._base_manager.using(database)  # the default manager may hide rows
     batches = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
-    instances = {instance.pk: instance for batch in batches for instance in rows.filter(pk__in=batch)}
+    with _uncached(rows) as rows:
+        instances = {instance.pk: instance for batch in batches for instance in rows.filter(pk__in=batch)}
     for key in keys:
         if key not in instances:
             raise InstanceMissing(f"The {cls._meta.label} with the primary key {key} no longer exists.")
     return [instances[key] for key in keys]
 
 
+@contextmanager
+def _uncached(rows: QuerySet[Any]) -> Iterator[QuerySet[Any]]:
+    """Bypass django-cacheops and django-cachalot. They clear their caches after a commit, when a task may be running."""
+    rows = rows.nocache() if hasattr(rows, "nocache") else rows
+    if not apps.is_installed("cachalot"):
+        yield rows
+        return
+    (disabled := import_module("cachalot.api").cachalot_disabled()).__enter__()
+    try:
+        yield rows
+    finally:
+        disabled.__exit__(None, None, None)  # after an exception, it would leave the cache disabled
+
+
 def _find_class(kind: str, name: str, annotation: Annotation) -> Any:
-    allowed = classes_of_kind(kind, annotation)
-    matches = [cls for cls in allowed if cls.__qualname__ == name.removeprefix(ONE_OF_SEVERAL)]
-    if not matches and not name.startswith(ONE_OF_SEVERAL):
-        # The annotation had only one class of this kind when the value was stored, so assume that it was renamed.
-        matches = [cls for cls in annotation.classes if cls in allowed]  # raises if it may be an undefined name
+    qualname = name.removeprefix(ONE_OF_SEVERAL)
+    matches = [cls for cls in classes_of_kind(kind, annotation) if cls.__qualname__ == qualname]
     if len(matches) != 1:
+        _ = annotation.classes  # raises a better error if the class may be an undefined name
         raise _not_in_annotation(name)
     return matches[0]
 
 
 def _find_model(label: str, annotation: Annotation) -> type[Model]:
-    allowed: list[type[Model]] = classes_of_kind("model", annotation)
-    with suppress(LookupError):
+    try:
         cls: type[Model] = apps.get_model(label.removeprefix(ONE_OF_SEVERAL))
-        if not issubclass(cls, tuple(allowed)):
-            raise _not_in_annotation(label)
-        return cls
-    if len(allowed) != 1 or label.startswith(ONE_OF_SEVERAL):
+    except LookupError:
+        raise _not_in_annotation(label) from None
+    if not issubclass(cls, tuple(classes_of_kind("model", annotation))):
         raise _not_in_annotation(label)
-    return allowed[0]  # assume that the only model in the annotation was renamed
+    return cls
 
 
 def _not_in_annotation(name: str) -> PayloadError:
@@ -321,6 +291,13 @@ def _parse_timedelta(text: str) -> timedelta:
     return value
 
 
+def _create_query_dict(lists: dict[str, list[Any]]) -> QueryDict:
+    query = QueryDict(mutable=True)
+    for key, values in lists.items():
+        query.setlist(key, values)
+    return query
+
+
 _SCALARS: dict[str, Callable[..., Any]] = {
     "uuid": UUID,
     "date": date.fromisoformat,
@@ -328,7 +305,8 @@ _SCALARS: dict[str, Callable[..., Any]] = {
     "datetime": _parse_datetime,
     "timedelta": _parse_timedelta,
     "decimal": Decimal,
-    "float": float,  # table formats 3 to 6 have this note for large floats
+    "float": float,  # table formats 3 to 6 also have this note for large floats
+    "-0.0": lambda zero: -0.0,
     "bytes": b64decode,
     "utf8": str.encode,
     "path": Path,
@@ -339,4 +317,14 @@ _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
     "set": partial(restore_set, set),
     "frozenset": partial(restore_set, frozenset),
 }
-_OTHER_KINDS = ("dict", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")
+_WRAPPERS: dict[str, Callable[..., Any]] = {
+    "OrderedDict": OrderedDict,
+    "Counter": Counter,
+    "MultiValueDict": MultiValueDict,
+    "QueryDict": _create_query_dict,
+    "bytearray": bytearray,
+    "deque": deque,
+    "fold": lambda value: value.replace(fold=1),
+    "tzname": lambda value, name: value.replace(tzinfo=timezone(value.utcoffset(), name)),
+}
+_OTHER_KINDS = ("classes", "dict", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")

@@ -12,7 +12,7 @@ from django.utils.datastructures import MultiValueDict
 
 from django_dhara.encoding.annotations import is_named_tuple
 from django_dhara.encoding.jsonb import MAX_DEPTH, SCALARS
-from django_dhara.encoding.typed import kind_of
+from django_dhara.encoding.classes import kind_of
 
 
 def snapshot(arguments: Any) -> Any:

@@ -1,26 +1,4 @@
-"""Converts non-JSON values, such as UUIDs, dates and dataclasses, to plain JSON plus a *type note*.
-
-The plain value is stored like any other argument, so that it can be searched and redacted. The note records the
-original type and is stored next to the value. `restore.py` uses it to rebuild the value. A note has one of these forms:
-
-    null                                   the plain value needs no conversion
-    "uuid"                                 also "date", "time", "datetime", "timedelta", "decimal", "bytes"
-    "path"                                 a `pathlib.Path`
-    ["datetime", "Europe/Berlin"]          also "time"; the name of the time zone
-    ["list", note, note, ...]              also "tuple", "set", "frozenset"; a single note applies to all items
-    ["dict", values, keys]                 each is an object with a note for each key, or one note for all keys
-    ["mostly", note, {key: note}]          a single note of a list or dict, with exceptions by position or key
-    ["json", note]                         a key that is not text, and is stored as JSON text
-    "utf8"                                 a key of the type bytes that is stored as text
-    ["enum", class, note]                  the plain value is the member's value
-    ["member", class]                      the plain value is the name of an enum member whose value cannot be stored
-    ["dataclass", class, {field: note}]    also "namedtuple"
-    ["pydantic", class, {field: note}, [fields that were not set explicitly]]
-    "validate"                             a pydantic field whose value pydantic converts itself, such as a URL
-    ["model", label, database]             the plain value is the primary key; null is the default database
-
-`class` is the name of a class in the annotation. Notes are stored in the database, so new forms may be added, but
-existing ones must not change.
+"""Converts a value to plain JSON and a type note in one pass, or refuses it. `notes.py` describes the notes.
 
 msgspec and cattrs are not used, because they rely on annotations alone. They cannot restore an unannotated value,
 distinguish the members of `date | datetime` or `UUID | str`, or preserve the name of a time zone.
@@ -30,336 +8,375 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import MISSING, fields, is_dataclass
-from datetime import date, datetime, time, timedelta
+from dataclasses import MISSING, fields
+from datetime import date, datetime, time, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
-from itertools import islice
+from functools import lru_cache, partial
+from math import copysign, isfinite
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, router
 from django.db.models import Model
 from django.utils.duration import duration_iso_string
-from django.utils.functional import LazyObject
+from django.utils.functional import LazyObject, Promise
 
-from django_dhara.compat import DjangoTask, TaskResult
+from django_dhara.compat import TaskResult
 from django_dhara.conf.shards import shard_databases
-from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation, is_named_tuple
-from django_dhara.encoding.jsonb import SCALARS, Refused, Walk, class_name, key_path, key_text, normalise_leaf
+from django_dhara.encoding import classes, jsonb, notes, records
+from django_dhara.encoding.annotations import ANY_CLASS, Annotation, UnresolvedAnnotation
+from django_dhara.encoding.classes import classes_of_kind, field_adapter, kind_of, pydantic_fields
+from django_dhara.encoding.jsonb import LEAVES, Refused, Walk, class_name, key_path, normalise_leaf
+from django_dhara.encoding.notes import MARK, ONE_OF_SEVERAL, Note
+from django_dhara.encoding.snapshots import snapshot
 from django_dhara.errors import PayloadError, PayloadTypeError
 
-Note: TypeAlias = Any
 #: A plain JSON value and its type note.
 Converted: TypeAlias = tuple[Any, Note]
 
-#: A prefix for the class name in a note, added if the annotation allowed several classes of the same kind. Without the
-#: prefix, there was only one candidate, so the value can be restored even if the class is later renamed.
-ONE_OF_SEVERAL = "|"
 
-
-def convert(value: object, annotation: Annotation, root: str, walk: Walk, *, always: bool = False) -> Converted | None:
-    """Return a value as plain JSON with its type note, or None if it follows the rules for JSON values.
-
-    The caller must still check the plain value against the rules in `jsonb.py`.
-
-    Args:
-        root: the name of the value, used as the start of the path in error messages.
-        walk: the size limit, and whether to reject values that would change when stored.
-        always: whether to keep tuples, keys and bytes, whatever the annotation is.
-
-    Raises:
-        PayloadError: the value cannot be stored.
-    """
-    converter = _Converter(walk)
-    try:
-        converted = converter.convert(value, annotation, 1)
-    except Refused as refused:
-        raise refused.under(root) from refused.__cause__
-    except Exception as error:  # reading the attributes of an object can run user code
-        raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
-    return converted if converter.is_typed or (converted[1] and (always or keeps_types(annotation, value))) else None
-
-
-def key_note(value: Any) -> Note:
-    """Return the note that restores the keys of a value that `jsonb.py` has accepted, or None if all are strings.
-
-    Unlike `convert()`, this leaves the stored value as it is, so hashes do not depend on whether keys are kept.
-    The note does not count toward the size limits.
-    """
-    cls = type(value)
-    if cls in SCALARS or issubclass(cls, (str, bytes)):
-        return None
-    if issubclass(cls, Mapping):
-        notes, key_notes = [*map(key_note, value.values())], [*map(_note_of_key, value)]
-        if not (any(notes) or any(key_notes)):
-            return None
-        names = [*map(key_text, value)]
-        by_name = [dict(zip(names, each, strict=True)) for each in (notes, key_notes)]
-        return ["dict", *(_mostly(each) or _shortest(each) for each in by_name)]
-    notes = [*map(key_note, value)] if issubclass(cls, Sequence) else []
-    if not any(notes):
-        return None
-    single = notes[0] if _are_equal(notes) else _mostly({str(index): note for index, note in enumerate(notes)})
-    return ["list", single] if single else ["list", *notes]
-
-
-def _mostly(notes: dict[str, Note]) -> Note:
-    """Return the most common note with its exceptions, or None if there are too few notes or no exceptions."""
-    if len(notes) < 4 or _are_equal([*notes.values()]):
-        return None
-    common = json.loads(Counter(map(json.dumps, notes.values())).most_common(1)[0][0])
-    return ["mostly", common, {key: note for key, note in notes.items() if note != common}]
-
-
-def _note_of_key(key: object) -> Note:
-    return None if isinstance(key, str) else "utf8" if isinstance(key, bytes) else ["json", None]
+def convert(value: object, annotation: Annotation, root: str) -> Converted:
+    """Convert a value of any size; see `Converter.convert()`."""
+    return Converter(2**31).convert(value, annotation, root)
 
 
 def to_plain(value: Any) -> Any:
-    """Return the JSON form in which a value is stored, or the value itself if it cannot be stored."""
+    """Return the stored form of a value that has a type which JSON lacks. Return any other value itself."""
     if type(value) in (str, int):
         return value
     with suppress(PayloadError):
-        if converted := convert(value, ANY_CLASS, "value", Walk(50_000_000)):
-            return converted[0]
+        converter = Converter(50_000_000, keeps_order=False, is_lenient=True)
+        plain, _ = converter.convert(value, ANY_CLASS, "value")
+        return plain if converter.is_typed else value
     return value
 
 
-def kind_of(cls: type) -> str | None:
-    """Return the kind of class, such as "enum" or "model", or None if the class does not need an annotation.
+class _Place(NamedTuple):
+    """The rules that depend on where in a value something is."""
 
-    The kind is the first item in the type note for an instance of the class.
+    #: The annotation of the enclosing parameter or field.
+    annotation: Annotation
+    #: The annotation that decides how bytes are stored, or None for Base64; see `json_reader.py`.
+    root: Annotation | None
+    flattens: bool = False
+    takes_inputs: bool = False
+    #: Whether this is in a key or a set.
+    is_hashed: bool = False
+
+    def hashed(self) -> _Place:
+        return _Place(self.annotation, self.root, is_hashed=True)
+
+
+class Converter(Walk):
+    """Converts values that share a size limit. Their notes do not count toward it.
+
+    Args:
+        keeps_order: record the order of keys, which jsonb would lose.
+        is_lenient: convert as Django's API documents it. Subclasses and unknown containers become their base types. So
+            do tuples and UTF-8 bytes, unless the value or its annotation has a type that JSON lacks.
+        takes_inputs: replace the results of tasks with placeholders, and list them in `inputs`.
     """
-    if issubclass(cls, Enum):
-        return "enum"
-    if issubclass(cls, Model):
-        return "model"
-    if is_dataclass(cls):
-        return None if issubclass(cls, (DjangoTask, TaskResult)) else "dataclass"  # type: ignore[misc]
-    if is_named_tuple(cls):
-        return "namedtuple"
-    return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
 
+    def __init__(
+        self, max_bytes: int, *, keeps_order: bool = True, is_lenient: bool = False, takes_inputs: bool = False
+    ) -> None:
+        super().__init__(max_bytes)
+        self._keeps_order, self._is_lenient, self._takes_inputs = keeps_order, is_lenient, takes_inputs
+        self.inputs: list[str] = []
+        #: Whether the last value had a type that JSON lacks, other than a container or bytes.
+        self.is_typed = self._has_flattened = False
+        #: Notes are not shortened once they name a class, because unique keys and links to instances read them.
+        self._may_shorten = True
+        self._records: dict[type, tuple[int, Any]] = {}
 
-def needs_note(cls: type) -> bool:
-    """Return whether instances of this class are non-JSON values that can be restored with a type note."""
-    is_builtin = issubclass(cls, (UUID, date, time, timedelta, Decimal, set, frozenset))
-    return is_builtin or kind_of(cls) not in (None, "namedtuple")
+    def convert(self, value: object, annotation: Annotation, root: str, depth: int = 1) -> Converted:
+        """Return a value as plain JSON, with its note.
 
+        Args:
+            root: the name of the value, used as the start of the path in error messages.
 
-def keeps_types(annotation: Annotation, value: object) -> bool:
-    """Return whether the value is a container that is annotated with a non-JSON type. It keeps its tuples and keys.
+        Raises:
+            PayloadError: the value would not come back as it is.
+        """
+        left, flattens = self.left, self._is_lenient and not classes.has_typed_class(annotation)
+        place = _Place(annotation, annotation, flattens, self._takes_inputs)
+        try:
+            converted = self._convert_root(value, place, depth)
+            if self.is_typed and self._has_flattened:
+                self.left = left
+                return self._convert_root(value, place._replace(flattens=False), depth)
+        except Refused as refused:
+            raise refused.under(root) from refused.__cause__
+        except Exception as error:  # reading the attributes of an object can run user code
+            raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
+        return converted
 
-    Otherwise, the keys of a `dict[int, Decimal | None]` would become strings whenever all values are None.
-    """
-    return annotation.is_resolved and isinstance(value, _typed_containers(annotation))
+    def _convert_root(self, value: Any, place: _Place, depth: int) -> Converted:
+        self.is_typed, self._has_flattened, self._may_shorten, self._records = False, False, True, {}
+        plain, note = self._value(value, place, depth)
+        return plain, ["classes", note, [record for _, record in self._records.values()]] if self._records else note
 
+    def _value(self, value: Any, place: _Place, depth: int) -> Converted:
+        return _rule_for(type(value))(self, value, place, depth)
 
-@lru_cache(maxsize=1000)
-def _typed_containers(annotation: Annotation) -> tuple[type, ...]:
-    members = (member for member in annotation.members if has_typed_class(member))
-    containers = (cls for member in members for cls in member.classes if _is_container(cls))
-    return tuple(Mapping if issubclass(cls, Mapping) else cls for cls in containers)  # a TypedDict has no instances
+    def _flattens(self, place: _Place) -> bool:
+        self._has_flattened |= place.flattens
+        return place.flattens
 
+    # ------------------------------------------------------------------------------------------------------- scalars
 
-def _is_container(cls: type) -> bool:
-    return (cls in (Iterable, Collection) or issubclass(cls, Mapping | Sequence)) and not issubclass(cls, str | bytes)
+    def _leaf(self, value: Any, place: _Place, depth: int) -> Converted:
+        return normalise_leaf(value, self, depth), None
 
+    def _typed(self, text: str, note: Note) -> Converted:
+        self.is_typed = True
+        return normalise_leaf(text, self, 0), note
 
-def has_typed_class(annotation: Annotation, seen: tuple[type, ...] = ()) -> bool:
-    """Return whether the annotation, or a field of one of its named tuples, includes a non-JSON type."""
-    classes: tuple[Any, ...] = annotation.known_classes
-    return any(map(needs_note, classes)) or any(
-        has_typed_class(annotation.of_field(cls, name), (*seen, cls))
-        for cls in classes
-        if is_named_tuple(cls) and cls not in seen
-        for name in cls._fields
-    )
+    def _float(self, value: float, place: _Place, depth: int) -> Converted:
+        if not isfinite(value):
+            return self._typed(json.dumps(value), "float")
+        return normalise_leaf(value, self, depth), "-0.0" if not value and copysign(1, value) < 0 else None
 
+    def _bytes(self, value: bytes, place: _Place, depth: int) -> Converted:
+        self.charge(len(value))
+        if place.root and b"\0" not in value and not classes.has_typed_class(place.root):
+            with suppress(UnicodeDecodeError):
+                return bytes.decode(value), None if self._flattens(place) else "utf8"
+        return b64encode(value).decode(), "bytes"
 
-def classes_of_kind(kind: str, annotation: Annotation) -> list[Any]:
-    """Return the annotation's classes of one kind. If there are none, an undefined name raises UnresolvedAnnotation."""
-    known = [cls for cls in annotation.known_classes if kind_of(cls) == kind]
-    return known or [cls for cls in annotation.classes if kind_of(cls) == kind]
+    def _bytearray(self, value: bytearray, place: _Place, depth: int) -> Converted:
+        plain, note = self._bytes(bytes(value), place.hashed(), depth)
+        return plain, ["bytearray", note]
 
+    def _moment(self, value: Any, place: _Place, depth: int) -> Converted:
+        """Convert a datetime or a time."""
+        base: Any = datetime if isinstance(value, date) else time
+        note: Note = "time" if base is time else "datetime"
+        zone = value.tzinfo
+        if isinstance(key := getattr(zone, "key", None) or getattr(zone, "zone", None), str):  # zoneinfo, or pytz
+            note = [note, key]
+        elif zone is not None:
+            if (offset := zone.utcoffset(None)) is None:
+                reason = f"the time zone {class_name(type(zone))} would arrive as a fixed offset; use a ZoneInfo"
+                raise Refused(reason, PayloadTypeError)
+            if (name := zone.tzname(None)) and name != timezone(offset).tzname(None):
+                note = ["tzname", note, jsonb.storable(name)]
+        return self._typed(base.isoformat(value), ["fold", note] if value.fold else note)
 
-def ambiguous_classes(note: Note) -> list[str]:
-    """Return the class names in a note that cannot be inferred from the plain value and the annotation alone."""
-    if isinstance(note, dict):
-        return [name for _, inner_note in sorted(note.items()) for name in ambiguous_classes(inner_note)]
-    if isinstance(note, list):
-        return [name for inner_note in note for name in ambiguous_classes(inner_note)]
-    return [note] if isinstance(note, str) and note.startswith(ONE_OF_SEVERAL) else []
+    def _path(self, value: Path, place: _Place, depth: int) -> Converted:
+        if not _allows_path(place.annotation):
+            raise jsonb.unsupported(value)
+        return self._typed(str(value), "path")
 
+    def _lazy_text(self, value: Promise, place: _Place, depth: int) -> Converted:
+        return self._leaf(str(value), place, depth)
 
-class _Converter:
-    """Converts one value. After the conversion, `is_typed` is True if the value contained any non-JSON type."""
+    def _lazy_object(self, value: Any, place: _Place, depth: int) -> Converted:
+        if not isinstance(value, Model):  # such as `request.user`
+            raise jsonb.unsupported(value)
+        return self._model(value, place, depth)
 
-    def __init__(self, walk: Walk) -> None:
-        self.is_typed = False
-        self._walk = walk
+    def _input(self, value: Any, place: _Place, depth: int) -> Converted:
+        if not place.takes_inputs:
+            raise jsonb.unsupported(value)
+        self.enter(depth, len(value.id))
+        self.inputs.append(value.id)
+        return {MARK: value.id}, None
 
-    def convert(self, value: Any, annotation: Annotation, depth: int) -> Converted:
-        cls = type(value)
-        if cls in (str, int, float, bool) or value is None:
-            self._walk.charge(len(value) if cls is str else 0)
-            return value, None
-        if cls is bytes:
-            self._walk.charge(len(value))
-            return b64encode(value).decode(), "bytes"
-        if issubclass(cls, LazyObject) and isinstance(value, Model):  # such as `request.user`
-            cls = value.__class__
-        if issubclass(cls, Path) and _allows_path(annotation):
-            self.is_typed = True
-            return self.convert(str(value), annotation, depth)[0], "path"
-        self.is_typed = self.is_typed or needs_note(cls)
-        if kind := kind_of(cls):
-            method: Callable[..., Converted] = getattr(self, f"_convert_{kind}")
-            return method(value, annotation, depth)
-        scalar = _convert_scalar(cls, value)
-        self._walk.charge(len(scalar[0]) if scalar else 0)
-        return scalar or self._convert_container(value, annotation, depth)
+    # ---------------------------------------------------------------------------------------------------- containers
 
-    def _convert_container(self, value: Any, annotation: Annotation, depth: int) -> Converted:
-        cls = type(value)
-        if issubclass(cls, (str, bytes)) or not issubclass(cls, (Mapping, Sequence, set, frozenset)):
-            return normalise_leaf(value, self._walk, depth), None
-        if getattr(cls, "stands_for", cls) not in (dict, list, tuple, set, frozenset):  # see `ordered.py`
-            self._walk.converts(f"{class_name(cls)} would be stored as a plain JSON type")
-        limit = max(self._walk.left, 0) + 1
-        if issubclass(cls, Mapping):
-            return self._convert_dict(dict(islice(value.items(), limit)), annotation, depth)
-        kind = next((base.__name__ for base in (tuple, set, frozenset) if issubclass(cls, base)), "list")
-        return self._convert_items(kind, list(islice(value, limit)), annotation, depth)
-
-    def _convert_items(self, kind: str, values: list[Any], annotation: Annotation, depth: int) -> Converted:
-        self._walk.enter(depth, 2 * len(values))
-        items: list[Converted] = []
+    def _list(self, values: Any, place: _Place, depth: int, kind: str = "list") -> Converted:
+        self.enter(depth, 2 * len(values))
+        plain: list[Any] = []
+        found = {}
         try:
             for value in values:
-                items.append(self.convert(value, annotation, depth + 1))
+                if leaf := LEAVES.get(type(value)):
+                    plain.append(leaf(value, self, depth))
+                    continue
+                item, note = _rule_for(type(value))(self, value, place, depth + 1)
+                if note:
+                    found[len(plain)] = note
+                plain.append(item)
         except Refused as refused:
-            refused.pieces.append(f"[{len(items)}]")
+            refused.pieces.append(f"[{len(plain)}]")
             raise
-        # Sort the items, so that equal sets are stored identically. `Unique` and idempotency keys rely on this.
         if kind in ("set", "frozenset"):
-            if any(issubclass(type(value), Mapping) for value in values):
-                raise Refused("a mapping is restored as a dict, which a set cannot hold; use a list", PayloadTypeError)
-            items.sort(key=lambda item: json.dumps(item, sort_keys=True))
-        notes = [note for _, note in items]
-        notes = notes[:1] if _are_equal(notes) else notes
-        return [plain for plain, _ in items], [kind, *notes] if kind != "list" or any(notes) else None
+            plain, found = _sort(plain, found)
+        return plain, notes.for_list(kind, found, len(plain), may_shorten=self._may_shorten)
 
-    def _convert_dict(self, value: dict[Any, Any], annotation: Annotation, depth: int) -> Converted:
-        self._walk.enter(depth, 5 * len(value))
-        plain, notes, key_notes = {}, {}, {}
-        for key, item in value.items():
-            try:
-                name, key_note = self._convert_key(key, annotation, depth)
-                converted = self.convert(item, annotation, depth + 1)
-            except Refused as refused:
-                refused.pieces.append(key_path(key))
-                raise
-            if name in plain:
-                raise Refused(f"two keys are both stored as {name[:40]!r}; rename one of them")
-            (plain[name], notes[name]), key_notes[name] = converted, key_note
-        has_notes = any(notes.values()) or any(key_notes.values())
-        return plain, ["dict", _shortest(notes), _shortest(key_notes)] if has_notes else None
+    def _tuple(self, values: Any, place: _Place, depth: int) -> Converted:
+        return self._list(values, place, depth, "list" if self._flattens(place) else "tuple")
 
-    def _convert_key(self, key: Any, annotation: Annotation, depth: int) -> tuple[str, Note]:
-        plain, note = self.convert(key, annotation, depth + 1)
-        if type(plain) is str:
-            return plain, note
-        return json.dumps(plain, sort_keys=True, separators=(",", ":"), ensure_ascii=False), ["json", note]
+    def _set(self, values: Any, place: _Place, depth: int) -> Converted:
+        self.is_typed = True
+        return self._list(values, place.hashed(), depth, "set" if isinstance(values, set) else "frozenset")
 
-    def _convert_fields(
-        self, value: Any, names: Iterable[str], annotation: Annotation, depth: int
-    ) -> tuple[dict[str, Any], dict[str, Note]]:
-        plain, notes = {}, {}
-        for name in names:
-            try:
-                self._walk.enter(depth, 5)
-                plain[name], notes[name] = self._convert_field(value, name, annotation, depth)
-            except Refused as refused:
-                refused.pieces.append(key_path(name))
-                raise
-        return plain, {name: note for name, note in notes.items() if note}
+    def _deque(self, values: Any, place: _Place, depth: int) -> Converted:
+        plain, note = self._list(values, place, depth)
+        return plain, note if self._flattens(place) else ["deque", note, values.maxlen]
 
-    def _convert_field(self, owner: Any, name: str, annotation: Annotation, depth: int) -> Converted:
-        cls: Any = type(owner)
-        extra = getattr(owner, "__pydantic_extra__", None) or {}
-        value = extra[name] if name in extra else getattr(owner, name)
+    def _dict(self, value: Any, place: _Place, depth: int) -> Converted:
+        self.enter(depth, 5 * len(value))
+        plain: dict[str, Any] = {}
+        found: dict[str, Note] = {}
+        key_notes: dict[str, Note] = {}
+        key: Any = None
         try:
-            return self.convert(value, annotation.of_field(cls, name), depth + 1)
+            for key, item in value.items():
+                if type(key) is str and key.isascii() and "\0" not in key:
+                    name = key
+                    self.left -= len(key)
+                else:
+                    name = self._key(key, key_notes, place, depth)
+                if name in plain:
+                    raise Refused(f"another key is also stored as {name[:40]!r}; rename one of them")  # noqa: TRY301
+                if leaf := LEAVES.get(type(item)):
+                    plain[name] = leaf(item, self, depth)
+                    continue
+                plain[name], note = _rule_for(type(item))(self, item, place, depth + 1)
+                if note:
+                    found[name] = note
         except Refused as refused:
-            if refused.error is PayloadTypeError and name in pydantic_fields(cls):
-                # Fall back to pydantic's own serialization. If that fails too, raise the original error.
-                with suppress(Exception):
-                    plain = field_adapter(cls, name).dump_python(value, mode="json", warnings=False)
-                    # Check that the value survives a round trip. A secret does not, because pydantic masks it.
-                    if field_adapter(cls, name).validate_json(json.dumps(plain)) == value:
-                        return plain, "validate"
+            refused.pieces.append(key_path(key))
             raise
+        return plain, self._dict_note(plain, found, key_notes)
 
-    def _convert_enum(self, value: Enum, annotation: Annotation, depth: int) -> Converted:
-        is_plain = annotation.expects_plain(value, type(value).__name__)
-        name = None if is_plain else _find_class("enum", type(value), annotation)
-        # An enum member based on str or int, such as a Django choice, equals its value. If the enum is not in the
-        # annotation, pass the plain value.
-        if name is None and isinstance(value, (str, int)):
-            self._walk.converts(f"{class_name(type(value))} is not annotated, and would arrive as its value")
-            return (str.__str__(value) if isinstance(value, str) else int(value)), None
-        if name is None:
-            raise _not_annotated(type(value), annotation, "value.value")
+    def _dict_note(self, names: Collection[str], found: dict[str, Note], key_notes: dict[str, Note]) -> Note:
+        order = notes.order_of(names) if self._keeps_order and len(names) > 1 else None
+        if not (found or key_notes):
+            return order and ["dict", None, None, order]
+        note = ["dict", *(notes.for_keys(each, names, may_shorten=self._may_shorten) for each in (found, key_notes))]
+        return [*note, order] if order else note
+
+    def _key(self, key: Any, key_notes: dict[str, Note], place: _Place, depth: int) -> str:
+        """Return the text under which a key is stored, and add its note."""
+        left = self.left
+        name, note = self._value(key, place.hashed(), depth + 1)
+        if type(name) is not str:
+            name, note = json.dumps(name, sort_keys=True, separators=(",", ":"), ensure_ascii=False), ["json", note]
+        self.left = left  # as a value, 1e300 counts with 301 digits, but as a key it is "1e+300"
+        self.charge(len(name))
+        if note:
+            key_notes[name] = note
+        return str(name)
+
+    def _special_dict(self, value: Any, place: _Place, depth: int) -> Converted:
+        plain, note = self._dict(value, place, depth)
+        return plain, note if self._flattens(place) else [type(value).__name__, note]
+
+    def _multi_value_dict(self, value: Any, place: _Place, depth: int) -> Converted:
+        self.is_typed = True
+        plain, note = self._dict(dict(value.lists()), place, depth)
+        return plain, [type(value).__name__, note]
+
+    def _other(self, value: Any, place: _Place, depth: int) -> Converted:
+        """Convert an instance of a subclass, or another mapping or sequence, to its base type, if that is allowed."""
+        cls = type(value)
+        if (base := _base_of(cls)) is None:
+            raise jsonb.unsupported(value)
+        is_lenient = self._is_lenient and not (place.is_hashed and base in (dict, list))
+        if not (is_lenient or class_name(cls) in _BASE_VALUES):
+            reason = f"{class_name(cls)} would arrive as a plain {base.__name__}; convert it to that type first"
+            raise Refused(reason, PayloadTypeError)
+        plain = jsonb.base_value(value, self) if base in (dict, list, str, int, float) else value
+        return _RULES[class_name(base)](self, plain, place, depth)
+
+    # ------------------------------------------------------------------------------------------------------- classes
+
+    def _name(self, kind: str, cls: type, place: _Place, alternative: str) -> str:
+        """Return the name under which a class is stored. It must be in the annotation."""
+        if (name := _find_class(kind, cls, place.annotation)) is None:
+            raise _not_annotated(cls, place.annotation, alternative)
+        self._may_shorten &= not name.startswith(ONE_OF_SEVERAL)
+        return name
+
+    def _record(self, cls: type, create: Callable[[], Any]) -> tuple[int, Any]:
+        """Return the position and the content of a class's record."""
+        if cls not in self._records:
+            self._records[cls] = len(self._records), create()
+        return self._records[cls]
+
+    def _enum(self, value: Enum, place: _Place, depth: int) -> Converted:
+        cls, annotation, self.is_typed = type(value), place.annotation, True
+        equals_value = isinstance(value, str | int)
+        is_choice = equals_value and (self._is_lenient or str(value) == str(value.value))
+        if is_choice and (annotation.expects_plain(value, cls.__name__) or not _find_class("enum", cls, annotation)):
+            return self._leaf(jsonb.base_value(value, self), place, depth)
+        name = self._name("enum", cls, place, "value.value")
         try:
-            plain, note = self.convert(value.value, Annotation(f"the values of {type(value).__qualname__}"), depth + 1)
+            plain, note = self._value(value.value, _Place(_values_of(cls), None), depth + 1)
         except Refused as refused:
             if refused.error is not PayloadTypeError:
                 raise
             return value.name, ["member", name]
-        return plain, ["enum", name, note]
+        position, (_, names) = self._record(cls, lambda: [equals_value, {}])
+        names[records.member_key(plain)] = records.member_name(value)
+        return plain, ["enum", name, note, position]
 
-    def _convert_dataclass(self, value: Any, annotation: Annotation, depth: int) -> Converted:
+    def _dataclass(self, value: Any, place: _Place, depth: int) -> Converted:
+        cls, self.is_typed = type(value), True
+        name = self._name("dataclass", cls, place, "dataclasses.asdict(value)")
+        values = {field: getattr(value, field) for field in _field_names(cls) if hasattr(value, field)}
+        plain, found, position = self._fields(cls, values, _Place(place.annotation, None), depth)
+        _check_attributes(value, values, partial(classes.create_dataclass, cls))
+        return plain, ["dataclass", name, found, position]
+
+    def _namedtuple(self, value: Any, place: _Place, depth: int) -> Converted:
         cls = type(value)
-        name = _find_class("dataclass", cls, annotation)
-        if name is None:
-            raise _not_annotated(cls, annotation, "dataclasses.asdict(value)")
-        for field in cls.__dataclass_fields__.values():
-            if "INITVAR" in repr(field._field_type) and field.default is MISSING:  # noqa: SLF001 - not exposed otherwise
-                reason = f"{class_name(cls)} cannot be rebuilt without its InitVar {field.name!r}; make that a field"
-                raise Refused(reason, PayloadTypeError)
-        names = [field.name for field in fields(cls) if hasattr(value, field.name)]
-        plain, notes = self._convert_fields(value, names, annotation, depth)
-        return plain, ["dataclass", name, notes]
+        if self._is_lenient and (place.flattens or cls not in place.annotation.known_classes):
+            return self._tuple(value, place, depth)
+        name = self._name("namedtuple", cls, place, "tuple(value)")
+        plain, found, position = self._fields(cls, dict(zip(value._fields, value, strict=True)), place, depth)
+        return plain, ["namedtuple", name, found, position]
 
-    def _convert_namedtuple(self, value: Any, annotation: Annotation, depth: int) -> Converted:
-        name = None
-        if annotation.is_resolved:  # without a usable annotation, a named tuple is stored as a plain sequence
-            with suppress(Refused):
-                name = _find_class("namedtuple", type(value), annotation)
-        if name is None:
-            return self._convert_container(value, annotation, depth)
-        plain, notes = self._convert_fields(value, value._fields, annotation, depth)
-        return plain, ["namedtuple", name, notes]
-
-    def _convert_pydantic(self, value: Any, annotation: Annotation, depth: int) -> Converted:
-        cls = type(value)
-        name = _find_class("pydantic", cls, annotation)
-        if name is None:
-            raise _not_annotated(cls, annotation, 'value.model_dump(mode="json")')
-        for field in cls.model_fields.keys() & (value.model_extra or {}).keys():
+    def _pydantic(self, value: Any, place: _Place, depth: int) -> Converted:
+        cls, extra, self.is_typed = type(value), value.model_extra or {}, True
+        name = self._name("pydantic", cls, place, 'value.model_dump(mode="json")')
+        for field in cls.model_fields.keys() & extra.keys():
             raise Refused(f"this {cls.__qualname__} has both a field and an extra value called {field!r}; remove one")
-        plain, notes = self._convert_fields(value, [*cls.model_fields, *(value.model_extra or ())], annotation, depth)
-        return plain, ["pydantic", name, notes, sorted(plain.keys() - value.model_fields_set)]
+        values = {field: getattr(value, field) for field in cls.model_fields} | extra
+        plain, found, position = self._fields(cls, values, _Place(place.annotation, None), depth)
+        _check_attributes(value, values, partial(classes.create_pydantic, cls, fields_set={*value.model_fields_set}))
+        unset, extra_names = sorted(plain.keys() - value.model_fields_set), normalise_leaf([*extra], self, 0)
+        return plain, ["pydantic", name, found, unset, position, extra_names]
 
-    def _convert_model(self, value: Model, annotation: Annotation, depth: int) -> Converted:
-        cls, meta = value.__class__, value._meta  # noqa: SLF001
+    def _fields(
+        self, cls: type, values: dict[str, Any], place: _Place, depth: int
+    ) -> tuple[dict[str, Any], dict[str, Note], int]:
+        """Return the plain values of the fields, their notes, and the position of the class's record."""
+        self.enter(depth, 5 * len(values))
+        plain, found = {}, {}
+        for name, value in values.items():
+            try:
+                plain[name], note = self._field(cls, name, value, place, depth + 1)
+            except Refused as refused:
+                refused.pieces.append(key_path(name))
+                raise
+            if note:
+                found[name] = note
+        return plain, found, self._record(cls, lambda: records.describe_fields(cls, pydantic_fields(cls) or values))[0]
+
+    def _field(self, cls: type, name: str, value: Any, place: _Place, depth: int) -> Converted:
+        if leaf := LEAVES.get(type(value)):
+            return leaf(value, self, depth), None
+        place = _Place(place.annotation.of_field(cls, name), *place[1:])
+        try:
+            return _rule_for(type(value))(self, value, place, depth)
+        except Refused as refused:
+            is_pydantic = refused.error is PayloadTypeError and name in pydantic_fields(cls)
+            if (dumped := _dump_with_pydantic(cls, name, value) if is_pydantic else MISSING) is MISSING:
+                raise
+        plain, note = self._value(dumped, place, depth)
+        return plain, ["validate", note] if note else "validate"
+
+    def _model(self, value: Model, place: _Place, depth: int) -> Converted:
+        cls, meta, annotation = value.__class__, value._meta, place.annotation  # noqa: SLF001
+        self.is_typed, self._may_shorten = True, False
         allowed = [Model] if annotation is ANY_CLASS else _classes_of_kind("model", annotation)
         if not issubclass(cls, tuple(allowed)):
             raise _not_annotated(cls, annotation, "value.pk")
@@ -370,7 +387,120 @@ class _Converter:
         label = meta.label_lower if allowed == [cls] else ONE_OF_SEVERAL + meta.label_lower
         # A router's answer may depend on the current tenant, which the worker does not know.
         note = ["model", label, database if router.routers or database != DEFAULT_DB_ALIAS else None]
-        return (keys if len(keys) > 1 else keys[0]), note
+        return normalise_leaf(keys if len(keys) > 1 else keys[0], self, depth), note
+
+
+_Rule: TypeAlias = Callable[[Converter, Any, _Place, int], Converted]
+
+
+def _as_text(to_text: Callable[[Any], str], note: str) -> _Rule:
+    return lambda converter, value, place, depth: converter._typed(to_text(value), note)  # noqa: SLF001
+
+
+#: The rules for classes that need no annotation. They are found by name, because freezegun replaces some of them.
+_RULES: dict[str, _Rule] = {
+    name: vars(Converter)[method]
+    for method, names in {
+        "_leaf": ("str", "int", "bool", "NoneType"),
+        "_float": ("float",),
+        "_bytes": ("bytes",),
+        "_bytearray": ("bytearray",),
+        "_list": ("list", "django_dhara.enqueue.general.Enqueued"),
+        "_tuple": ("tuple",),
+        "_set": ("set", "frozenset"),
+        "_dict": ("dict",),
+        "_deque": ("collections.deque",),
+        "_special_dict": ("collections.OrderedDict", "collections.Counter"),
+        "_multi_value_dict": ("django.utils.datastructures.MultiValueDict", "django.http.request.QueryDict"),
+        "_moment": ("datetime.datetime", "datetime.time"),
+    }.items()
+    for name in names
+} | {
+    "uuid.UUID": _as_text(UUID.__str__, "uuid"),
+    "datetime.date": _as_text(date.isoformat, "date"),
+    "datetime.timedelta": _as_text(duration_iso_string, "timedelta"),
+    "decimal.Decimal": _as_text(Decimal.__str__, "decimal"),
+}
+
+#: Subclasses that may arrive as their equal base values. Libraries hand them out where a caller expects the base type.
+_BASE_VALUES = frozenset(
+    {
+        "collections.defaultdict",
+        "django.utils.safestring.SafeString",
+        "django_dhara.encoding.ordered.SortedFrozenset",
+        "django_dhara.encoding.ordered.SortedSet",
+        "freezegun.api.FakeDate",
+        "freezegun.api.FakeDatetime",
+        "numpy.float64",
+        "numpy.str_",
+        "rest_framework.exceptions.ErrorDetail",
+        "rest_framework.utils.serializer_helpers.ReturnDict",
+        "rest_framework.utils.serializer_helpers.ReturnList",
+        "uuid6.UUID",
+    }
+)
+
+
+@lru_cache(maxsize=1000)
+def _rule_for(cls: type) -> _Rule:
+    if rule := _RULES.get(class_name(cls)):
+        return rule
+    special = {
+        "_lazy_object": issubclass(cls, LazyObject),
+        "_lazy_text": issubclass(cls, Promise) and hasattr(cls, "casefold"),
+        "_input": issubclass(cls, TaskResult),  # type: ignore[misc]  # a plain class at run time
+        "_path": issubclass(cls, Path),
+    }
+    method: _Rule = vars(Converter)[next(filter(special.get, special), None) or f"_{kind_of(cls) or 'other'}"]
+    return method
+
+
+def _base_of(cls: type) -> type | None:
+    """Return the supported type that an instance of another class can be converted to."""
+    if issubclass(cls, Mapping):
+        return dict
+    bases = (base for base in cls.__mro__ if class_name(base) in _RULES and base.__module__ != "collections")
+    return next(bases, list if issubclass(cls, Sequence) else None)
+
+
+def _sort(items: list[Any], found: dict[int, Note]) -> tuple[list[Any], dict[int, Note]]:
+    """Sort the items of a set, so that equal sets are stored identically. `Unique` and idempotency keys rely on this."""
+    order = sorted(range(len(items)), key=lambda index: json.dumps((items[index], found.get(index)), sort_keys=True))
+    return [items[index] for index in order], {new: found[old] for new, old in enumerate(order) if old in found}
+
+
+@lru_cache(maxsize=1000)
+def _values_of(cls: type) -> Annotation:
+    return Annotation(f"the values of {cls.__qualname__}")
+
+
+@lru_cache(maxsize=1000)
+def _field_names(cls: Any) -> list[str]:
+    for field in cls.__dataclass_fields__.values():
+        if "INITVAR" in repr(field._field_type) and field.default is MISSING:  # noqa: SLF001 - not exposed otherwise
+            reason = f"{class_name(cls)} cannot be rebuilt without its InitVar {field.name!r}; make that a field"
+            raise Refused(reason, PayloadTypeError)
+    return [field.name for field in fields(cls)]
+
+
+def _check_attributes(instance: Any, values: dict[str, Any], create: Callable[[dict[str, Any]], Any]) -> None:
+    """Refuse an instance if a copy that is built from its fields would differ in any other attribute."""
+    if not (attributes := classes.other_attributes(instance, values)):
+        return
+    rebuilt = classes.other_attributes(create(snapshot(values)), values)
+    for name, value in sorted(attributes.items()):
+        is_comparable = type(value).__eq__ is not object.__eq__  # unlike a lock or a client, for example
+        if name not in rebuilt or (is_comparable and (rebuilt[name] == value) is False):
+            raise Refused(f"this {type(instance).__qualname__} would lose its attribute {name!r}; make that a field")
+
+
+def _dump_with_pydantic(cls: type, name: str, value: Any) -> Any:
+    """Return pydantic's own JSON form of a field, or MISSING if it does not come back from that, as a secret does."""
+    with suppress(Exception):  # the caller raises the original error
+        plain = field_adapter(cls, name).dump_python(value, mode="json", warnings=False)
+        if field_adapter(cls, name).validate_json(json.dumps(plain)) == value:
+            return plain
+    return MISSING
 
 
 def _allows_path(annotation: Annotation) -> bool:
@@ -388,25 +518,6 @@ def instance_database(instance: Model) -> str:
 def plain_key(instance: Any, field: Any) -> Any:
     value = getattr(instance, field.attname)
     return value if value is None or type(value) in (int, str) else field.value_to_string(instance)
-
-
-def _convert_scalar(cls: type, value: Any) -> Converted | None:
-    if issubclass(cls, (datetime, time)):
-        base: Any = datetime if issubclass(cls, datetime) else time
-        zone = getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None)  # zoneinfo, or pytz
-        return base.isoformat(value), [base.__name__, zone] if isinstance(zone, str) else base.__name__
-    for base, kind, to_text in _SCALARS:
-        if issubclass(cls, base):
-            return to_text(value), kind
-    return None
-
-
-_SCALARS: tuple[tuple[type, str, Callable[[Any], str]], ...] = (
-    (UUID, "uuid", UUID.__str__),
-    (date, "date", date.isoformat),
-    (Decimal, "decimal", Decimal.__str__),
-    (timedelta, "timedelta", duration_iso_string),
-)
 
 
 def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
@@ -445,29 +556,3 @@ def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refus
         return Refused(f"expected {expected} for {annotation.label}, not {class_name(cls)}; {remedy}", PayloadTypeError)
     reason = f"{class_name(cls)} is not a JSON type; annotate {annotation.label} with it, or use {alternative} instead"
     return Refused(reason, PayloadTypeError)
-
-
-def _are_equal(notes: list[Note]) -> bool:
-    return all(note == notes[0] for note in notes)
-
-
-def _shortest(notes: dict[str, Note]) -> Any:
-    """Return a single note if all keys have the same one. Otherwise, return the non-empty notes by key."""
-    values = list(notes.values())
-    return values[0] if _are_equal(values) else {key: note for key, note in notes.items() if note}
-
-
-def pydantic_fields(cls: Any) -> Mapping[str, Any]:
-    """Return the fields of a pydantic model or a pydantic dataclass. Any other class has none."""
-    return cls.model_fields if kind_of(cls) == "pydantic" else getattr(cls, "__pydantic_fields__", {})
-
-
-@lru_cache(maxsize=1000)
-def field_adapter(cls: Any, name: str) -> Any:
-    """Return pydantic's converter for one field of a pydantic model or dataclass."""
-    # pydantic is optional, but it must be installed if a pydantic model exists.
-    from pydantic import TypeAdapter
-
-    if kind_of(cls) == "pydantic":
-        cls.model_rebuild()  # resolves forward references, if this process has not used the model yet
-    return TypeAdapter(pydantic_fields(cls)[name].annotation)
