@@ -146,20 +146,18 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The function returned. `result` is JSON text. `warning` is set if the value had to be changed to be stored."""
+    """The function returned. `result` is JSON text. `warning` is set if the value could not be stored."""
 
     result: str
     warning: str | None = None
-    #: The type note of the result as JSON text, if the result contains values of non-JSON types.
+    #: The type note of the result as JSON text, if plain JSON does not describe it fully.
     type_note: str | None = None
     verb = "complete"
 
     @property
     def reason(self) -> str | None:
-        """The reason why the result is missing, or None if the result was stored, even in a changed form."""
-        if self.warning and self.warning.startswith(STORED_AS_NULL):
-            return NOT_STORED + self.warning.removeprefix(STORED_AS_NULL)
-        return None
+        """The reason why the result is missing, or None if the result was stored."""
+        return self.warning and NOT_STORED + self.warning.removeprefix(STORED_AS_NULL)
 
 
 @dataclass(frozen=True, slots=True)

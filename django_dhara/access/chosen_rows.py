@@ -17,8 +17,8 @@ from django.utils.translation import gettext as _
 from django_dhara.access.starts import model_admins
 from django_dhara.access.stored_call import InvalidEdit, StoredCall
 from django_dhara.database.sql import chunks
+from django_dhara.encoding.classes import kind_of, pydantic_fields
 from django_dhara.encoding.restore import BATCH
-from django_dhara.encoding.typed import kind_of, pydantic_fields
 
 
 class Chooser(NamedTuple):

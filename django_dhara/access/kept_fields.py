@@ -2,7 +2,8 @@
 
 A form shows a dataclass or a pydantic model as it is after validation, and validates it again when it comes back. A
 validator that turns euros into cents would then change a field that nobody has touched. The JSON also lacks the names
-of time zones, and does not say which fields of a pydantic model were set.
+of time zones and the order of keys, and does not say which lists were tuples, or which fields of a pydantic model were
+set.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, TypeAlias
 
-from django_dhara.encoding.typed import kind_of, to_plain
+from django_dhara.encoding.classes import kind_of
+from django_dhara.encoding.notes import jsonb_position
+from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import PayloadError
 
 #: The keys and indexes that lead to a scalar, and the scalar as JSON.
@@ -30,9 +33,10 @@ def keep_details(new: Any, old: Any) -> Any:
             if has_lost_zone and (in_zone := new.astimezone(old.tzinfo)).utcoffset() == new.utcoffset():
                 return in_zone
     elif isinstance(new, dict) and isinstance(old, dict):
-        new.update({key: keep_details(new[key], old[key]) for key in new.keys() & old.keys()})
+        return _keep_entries(new, old)
     elif isinstance(new, list | tuple | set | frozenset) and isinstance(old, list | tuple | set | frozenset):
-        return getattr(new, "_make", type(new))(_keep_items([*new], [*old]))
+        cls = tuple if type(old) is tuple and type(new) is list else type(new)
+        return getattr(new, "_make", cls)(_keep_items([*new], [*old]))
     elif type(new) is type(old) and kind_of(type(new)) in ("dataclass", "pydantic"):
         names = [field.name for field in fields(new)] if is_dataclass(new) else type(new).model_fields
         for name in (name for name in names if hasattr(new, name) and hasattr(old, name)):
@@ -40,6 +44,14 @@ def keep_details(new: Any, old: Any) -> Any:
             if name not in getattr(old, "model_fields_set", names) and getattr(new, name) == getattr(old, name):
                 new.model_fields_set.discard(name)
     return new
+
+
+def _keep_entries(new: dict[Any, Any], old: dict[Any, Any]) -> dict[Any, Any]:
+    """Forms show keys in jsonb's order. Unless someone has changed that, the old order applies, and new keys follow."""
+    common = [key for key in new if key in old]
+    is_as_shown = common == sorted(common, key=lambda key: jsonb_position(str(to_plain(key))))
+    keys = [*filter(new.__contains__, old), *(key for key in new if key not in old)] if is_as_shown else new
+    return {key: keep_details(new[key], old[key]) if key in old else new[key] for key in keys}
 
 
 def _keep_items(new: list[Any], old: list[Any]) -> list[Any]:

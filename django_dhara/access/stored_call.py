@@ -23,10 +23,10 @@ from django_dhara.encoding.calls import restore_call_if_possible
 from django_dhara.encoding.from_json import convert_edited
 from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
+from django_dhara.encoding.notes import MARK
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import ArgumentsError, DharaError, PayloadError
 from django_dhara.tasks import Call, parameters, positions
-from django_dhara.tasks.after import MARK
 from django_dhara.tasks.routing import OtherShardError
 
 #: An argument that is longer than this as JSON is not put into a form.
@@ -49,7 +49,7 @@ class StoredArgument(NamedTuple):
     """The stored value of one parameter. For `*args` and `**kwargs`, the value and the note are lists or dicts."""
 
     value: Any
-    #: The value's type note; see `encoding/typed.py`.
+    #: The value's type note; see `encoding/notes.py`.
     note: Any
     is_redacted: bool
     #: The value after redaction, or MISSING if it is not shown at all.

@@ -22,13 +22,13 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.task_page import json_tree
 from django_dhara.admin.text import NAME_LENGTH, format_name, visible
 from django_dhara.encoding import stored_options
+from django_dhara.encoding.notes import MARK
 from django_dhara.encoding.objects import Reference, find_references
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.humanize import truncate_name
 from django_dhara.models import Task
 from django_dhara.operate.handlers import FailureHandlers
 from django_dhara.tasks import parameters, registry
-from django_dhara.tasks.after import MARK
 from django_dhara.telemetry import log_lines
 
 #: The number of characters to show of one value, and of all arguments together.

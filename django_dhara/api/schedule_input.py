@@ -13,6 +13,7 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.encoding import payload
+from django_dhara.encoding.notes import has_types
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
 from django_dhara.schedules.define import Definition, build_definition
 from django_dhara.tasks import registry
@@ -42,7 +43,7 @@ def build(
         Problem: a field is invalid, or the caller does not have access to the queue.
     """
     stored_payload = _read_stored(current, item) if current else None
-    was_typed = bool(stored_payload and stored_payload.types)
+    was_typed = bool(stored_payload and has_types(stored_payload.types))
     is_typed = was_typed if item.typed is None else item.typed
     # Reuse the stored arguments only if the function stays the same. A different function might have different
     # redaction rules, which could expose values that are currently hidden.
@@ -82,7 +83,7 @@ def _build_with_stored_arguments(
     """
     overrides = {
         "payload": {"args": stored_payload.args, "kwargs": stored_payload.kwargs},
-        "typed": stored_payload.types is not None,
+        "typed": has_types(stored_payload.types),
     }
     try:
         return _build(name, item.model_copy(update=overrides), caller, stored_payload, backend)._replace(

@@ -12,7 +12,6 @@ from typing import Any, ForwardRef, Literal, LiteralString, NamedTuple, Self, Ty
 
 from django.apps import apps
 
-from django_dhara.compat import get_annotations
 from django_dhara.encoding import spellings, typed
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, underlying_types
 from django_dhara.encoding.classes import has_typed_class, kind_of, needs_note, pydantic_fields
@@ -329,9 +328,7 @@ def _scalar_for(hint: Any) -> spellings.Scalar | None:
 
 def _best_of(candidates: list[Any], value: Any, location: _Location) -> Any:
     """Choose the best result when one JSON value can be converted to several members of a union."""
-    classes = {
-        type(candidate) for candidate in candidates if kind_of(type(candidate)) not in (None, "namedtuple")
-    }
+    classes = {type(candidate) for candidate in candidates if kind_of(type(candidate)) not in (None, "namedtuple")}
     if len(classes) > 1:
         names = " and ".join(sorted(cls.__qualname__ for cls in classes))
         raise _Mismatch(location, f"{_quote(value)} is ambiguous, because it matches {names}")

@@ -11,8 +11,8 @@ from typing import Any
 from django.utils.datastructures import MultiValueDict
 
 from django_dhara.encoding.annotations import is_named_tuple
-from django_dhara.encoding.jsonb import MAX_DEPTH, SCALARS
 from django_dhara.encoding.classes import kind_of
+from django_dhara.encoding.jsonb import MAX_DEPTH, SCALARS
 
 
 def snapshot(arguments: Any) -> Any:

@@ -132,6 +132,7 @@ SCALARS: dict[type, Scalar] = {
     datetime: Scalar('a date and time such as "2030-01-31T08:30:00Z"', _read_datetime),
     timedelta: Scalar('a number of seconds or a duration such as "1h30m"', _read_timedelta),
 }
+TEXT_AS_BYTES = Scalar("a string", lambda value, exact: _read_str(value, exact).encode())
 
 
 def choice_of(options: tuple[Any, ...]) -> Scalar:

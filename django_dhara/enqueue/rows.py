@@ -40,7 +40,7 @@ def _make_builder(backend: Backend, task: DjangoTask, *, has_caller: bool = True
 def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
     bind_arguments(call.task, call.args, call.kwargs)
     try:
-        encoded, input_ids = inputs.encode(call, options)
+        encoded = inputs.encode(call, options)
     except PayloadError as error:
         error.add_note(f"This call of {call.task.module_path} was not enqueued.")
         if isinstance(error, PayloadTooLarge):
@@ -48,4 +48,4 @@ def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
         raise
     if encoded.types:
         check_instances(encoded.types, call.task.backend)
-    return builder.build(private.add(encoded, call.private) if call.private else encoded, input_ids)
+    return builder.build(private.add(encoded, call.private) if call.private else encoded, encoded.inputs)

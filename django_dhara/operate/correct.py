@@ -24,6 +24,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.encoding import payload, private, stored_options
 from django_dhara.encoding.jsonb import compact
+from django_dhara.encoding.notes import MARK
 from django_dhara.encoding.objects import list_objects
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import PayloadError, UnknownFunction
@@ -33,7 +34,6 @@ from django_dhara.operate import jobs, tasks
 from django_dhara.states import REVIVABLE
 from django_dhara.steps import path
 from django_dhara.tasks import Call, celery_hints, parameters, registry, routing, scopes
-from django_dhara.tasks.after import MARK
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.definition import copy_task
 from django_dhara.tasks.rows import Row

@@ -56,7 +56,8 @@ REMEDIES: dict[Kind, str] = {
     "old code, which would add them again. If it belongs to another codebase, add it to the backend's option "
     "UNCHECKED_FUNCTIONS.",
     "signature": f"Add new parameters at the end, with a default, and keep old ones {_UNTIL}",
-    "type": f"Give new fields a default, and keep old classes and enum members in the annotation {_UNTIL}",
+    "type": "Give new fields a default, and list fields that are no longer needed in dhara_dropped_fields. Keep old "
+    f"classes, fields, types and the values of enum members {_UNTIL}",
     "row": "Restore the rows, or cancel the tasks and edit or remove the schedules. If a row may be deleted, pass its "
     "primary key instead of the instance.",
     "payload": "Correct the program that writes these rows, and cancel the tasks or remove the schedules.",

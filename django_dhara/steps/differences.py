@@ -60,7 +60,7 @@ def _identify(task: CalledTask, call: Call, options: Options) -> tuple[object, o
     stored = payload.read(task.payload)
     old = function, payload.canonical_hash(stored)
     try:
-        given = inputs.encode(call, options)[0]
+        given = inputs.encode(call, options)
     except PayloadError:  # then it differs from every task
         return old, None
     new = call.task.module_path, payload.canonical_hash(given)

@@ -90,7 +90,3 @@ def _parse_upstream_id(value: object) -> str:
         return str(UUID(str(value)))
     except ValueError:
         raise InvalidTask(f"after: {value!r} is not a django_dhara task id.") from None
-
-
-#: The key of the placeholder `{"result of": id}`, which represents another task's result in stored arguments.
-MARK = "result of"

@@ -96,6 +96,8 @@ class Task(DjangoTask, Generic[P, R]):
     aliases: Sequence[str] = field(default=(), compare=False)
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
+    # True if Django's own `@task` has made this task, so that its values are converted as Django documents it.
+    _is_lenient: bool = field(default=True, compare=False, repr=False)
     # The options that `using()` has set, for `assert_enqueued()`. Their values may equal the declared ones.
     _named: tuple[str, ...] = field(default=(), compare=False, repr=False)
     # The mark that `chain()` or `batch()` stores in its tasks; see `flows/groups.py`.
@@ -373,6 +375,7 @@ def task(
             erase=erase,
             unique=unique,
             limits=(limits,) if isinstance(limits, LimitOption) else limits,
+            _is_lenient=False,
             **converted,
         )
 

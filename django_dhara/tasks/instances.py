@@ -6,13 +6,11 @@ a database router, would overwrite a row of its own shard.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, router
 
 from django_dhara.conf.shards import all_shards, shard_databases
-from django_dhara.encoding.typed import ONE_OF_SEVERAL
+from django_dhara.encoding.notes import models_in
 from django_dhara.errors import ShardError
 from django_dhara.tasks.shards import database_of
 
@@ -30,7 +28,8 @@ def check_instances(types: object, alias: str, *, is_input: bool = False) -> Non
     if alias not in all_shards():
         return
     own_database = database_of(alias)
-    for label, database in dict.fromkeys(_instances_in(types)):
+    for label, stored_database in dict.fromkeys(models_in(types)):
+        database = stored_database or DEFAULT_DB_ALIAS
         is_foreign = database != own_database and (is_input or database in shard_databases())
         if is_foreign and router.allow_migrate_model(own_database, model := apps.get_model(label)):
             raise ShardError(
@@ -38,13 +37,3 @@ def check_instances(types: object, alias: str, *, is_input: bool = False) -> Non
                 f"{database!r}. Give the function a primary key instead of the instance. If the model is not sharded, "
                 f"make allow_migrate() of your database router return False for it on {own_database!r}."
             )
-
-
-def _instances_in(note: object) -> Iterator[tuple[str, str]]:
-    """Yield the model and the database of each instance in a type note; see `encoding/typed.py`."""
-    match note:
-        case ["model", str(label), str() | None as database]:
-            yield label.removeprefix(ONE_OF_SEVERAL), database or DEFAULT_DB_ALIAS
-        case list() | tuple() | dict():
-            for item in note.values() if isinstance(note, dict) else note:
-                yield from _instances_in(item)

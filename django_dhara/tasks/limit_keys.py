@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
@@ -13,6 +12,7 @@ from django.db.models import Model
 
 from django_dhara.compat import signature
 from django_dhara.encoding.calls import restore_call, restore_call_if_possible
+from django_dhara.encoding.notes import has_types
 from django_dhara.encoding.payload import Types
 from django_dhara.encoding.typed import to_plain
 
@@ -65,7 +65,7 @@ def line_of(
     """
     if types and any(callable(limit.per) for limit in task.limits):
         args, kwargs = restore_call(task, list(args), dict(kwargs), types)
-    elif types and re.search("'(namedtuple|bytes|json)'", str(types)):  # their stored form depends on the annotation
+    elif types and has_types(types):  # the stored form of a named tuple or of bytes depends on the annotation
         args, kwargs = restore_call_if_possible(task, list(args), dict(kwargs), types)
     keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
     other_keys = [key for key in split_line(before) if split_key(key)[0] not in keys]

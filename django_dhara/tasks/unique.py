@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from django_dhara.compat import signature
 from django_dhara.durations import to_seconds
-from django_dhara.encoding import payload, typed
+from django_dhara.encoding import notes, payload, typed
 from django_dhara.tasks.options import UniqueOption
 from django_dhara.tasks.parameters import VARIADIC
 
@@ -97,7 +97,7 @@ class Unique(UniqueOption):
         classes = {
             name: value_classes
             for name in self.arguments
-            if (value_classes := typed.ambiguous_classes(type_notes.get(name)))
+            if (value_classes := notes.ambiguous_classes(type_notes.get(name)))
         }
         encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()

@@ -19,8 +19,9 @@ MAX_MESSAGE_BYTES = 8000
 class WarningKind(TextChoices):
     """What has happened. The values are stored."""
 
-    #: No run writes this kind, but table formats 5 and 6 have such warnings.
+    #: No run writes these two kinds, but table formats 5 and 6 have such warnings.
     PATH_CHANGED = "path_changed", _("A replay took another path")
+    VALUE_CHANGED = "value_changed", _("A value was changed to be stored")
     FAILED_AFTER_COMMIT = "failed_after_commit", _("The run failed after its commit")
     TRANSACTION_ENDED = "transaction_ended", _("Raw SQL ended a transaction")
     WRITES_LOST = "writes_lost", _("An open transaction was rolled back")
@@ -28,7 +29,6 @@ class WarningKind(TextChoices):
     CHECKPOINTS_LOST = "checkpoints_lost", _("All checkpoints of a run were rolled back")
     RECIPIENTS_REFUSED = "recipients_refused", _("Some recipients were refused")
     RESULT_LOST = "result_lost", _("The result could not be stored")
-    VALUE_CHANGED = "value_changed", _("A value was changed to be stored")
     RESULT_COPIED = "result_copied", _("A step keeps a result that was to be erased")
     WAIT_CAUGHT = "wait_caught", _("The function went on after a wait")
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")

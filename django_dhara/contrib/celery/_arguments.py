@@ -12,10 +12,10 @@ from uuid import UUID
 
 from django_dhara.compat import TaskResultDoesNotExist, signature
 from django_dhara.contrib.celery import _lookup, _metadata, _order, _values
-from django_dhara.encoding import calls, typed
+from django_dhara.encoding import calls, classes, typed
+from django_dhara.encoding.notes import MARK
 from django_dhara.errors import Discard, PayloadError, PayloadTypeError
 from django_dhara.flows import inputs
-from django_dhara.tasks.after import MARK
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -64,7 +64,9 @@ def _encode_argument(task: Task, value: Any, name: str) -> Any:
         return _values.encode(value, f"{task.name}: {name}")
     except PayloadTypeError:
         # A model instance would be loaded before tenant-schemas-celery has entered the tenant's schema.
-        if hasattr(task, "tenant_databases") or not (typed.kind_of(type(value)) or typed.to_plain(value) is not value):
+        if hasattr(task, "tenant_databases") or not (
+            classes.kind_of(type(value)) or typed.to_plain(value) is not value
+        ):
             raise
     return _values.escape_tags(value)
 

@@ -18,8 +18,8 @@ from django_dhara.compat import get_annotations, signature
 from django_dhara.contrib.celery import _arguments, _options, _state
 from django_dhara.contrib.celery._audit.module import Finding, Module, attribute_of, is_a
 from django_dhara.contrib.celery.app.task import Task
-from django_dhara.encoding import typed
 from django_dhara.encoding.annotations import Annotation, FunctionAnnotations, UnresolvedAnnotation, underlying_types
+from django_dhara.encoding.classes import kind_of, needs_note
 
 _CONTAINERS = (dict, list, tuple, set, frozenset, Collection, Iterable, Mapping, Sequence)
 #: Each difference from pickle, with its remedy.
@@ -53,7 +53,7 @@ def check_task(module: Module, node: ast.FunctionDef) -> Iterator[Finding]:
         used = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
         for name in (name for name in signature(function).parameters if name in used):
             annotation = annotations.of_parameter(name)
-            is_hidden = name not in accepted and any(map(typed.kind_of, annotation.known_classes))
+            is_hidden = name not in accepted and any(map(kind_of, annotation.known_classes))
             for difference, remedy in [_HIDDEN] if is_hidden else _differences(annotation):
                 yield Finding("W145", f"Nothing is pickled, and {name!r} of {node.name}() {difference}.", remedy)
         has_result = any(isinstance(each, ast.Return) and each.value for each in ast.walk(node))
@@ -112,7 +112,7 @@ def _of_class(cls: type, annotation: Annotation, outer: tuple[type, ...]) -> Ite
 
 
 def _of_leaf(cls: type, *, is_kept: bool) -> Iterator[tuple[str, str]]:
-    if typed.kind_of(cls) == "model":
+    if kind_of(cls) == "model":
         yield _MODEL
     elif cls is datetime and not is_kept:
         yield _ZONE
@@ -120,7 +120,7 @@ def _of_leaf(cls: type, *, is_kept: bool) -> Iterator[tuple[str, str]]:
         yield _FILE
     elif issubclass(cls, dict | list | str):
         yield f"has an instance of {cls.__name__}, which becomes a plain value", "Convert it back in the function."
-    elif not typed.needs_note(cls):
+    elif not needs_note(cls):
         remedy = "When you enqueue the task, pass ids or plain values."
         yield f"has an instance of {cls.__name__}, which cannot be stored", remedy
 
