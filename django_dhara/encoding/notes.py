@@ -156,10 +156,8 @@ def ambiguous_classes(note: Note) -> list[str]:
 def outline(note: Note) -> Note:
     """Return a note without the details that someone who edits the plain value need not repeat."""
     match note:
-        case ["classes" | "fold" | "tzname", inner, *_]:
-            return outline(inner)
-        case ["datetime" | "validate" as kind, _]:
-            return kind
+        case ["classes" | "fold" | "tzname" | "datetime" | "validate" as kind, inner, *_]:
+            return kind if kind in ("datetime", "validate") else outline(inner)
         case ["enum" | "dataclass" | "namedtuple" | "pydantic" as kind, name, inner, *_]:
             return [kind, name, outline(inner)]
         case ["list" | "tuple" | "dict" as kind, *inner]:

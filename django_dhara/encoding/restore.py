@@ -230,7 +230,7 @@ def _load(cls: type[Model], keys: list[Any], database: str) -> list[Model]:
 
 @contextmanager
 def _uncached(rows: QuerySet[Any]) -> Iterator[QuerySet[Any]]:
-    """Bypass django-cacheops and django-cachalot. They clear their caches after a commit, when a task may be running."""
+    """Bypass django-cacheops and django-cachalot. They clear their caches after a commit, which is too late."""
     rows = rows.nocache() if hasattr(rows, "nocache") else rows
     if not apps.is_installed("cachalot"):
         yield rows

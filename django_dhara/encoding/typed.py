@@ -405,7 +405,7 @@ _RULES: dict[str, _Rule] = {
         "_float": ("float",),
         "_bytes": ("bytes",),
         "_bytearray": ("bytearray",),
-        "_list": ("list", "django_dhara.enqueue.general.Enqueued"),
+        "_list": ("list", "django_dhara.enqueue.general.Enqueued", "django_dhara.tasks.after.EmptyStage"),
         "_tuple": ("tuple",),
         "_set": ("set", "frozenset"),
         "_dict": ("dict",),
@@ -464,7 +464,7 @@ def _base_of(cls: type) -> type | None:
 
 
 def _sort(items: list[Any], found: dict[int, Note]) -> tuple[list[Any], dict[int, Note]]:
-    """Sort the items of a set, so that equal sets are stored identically. `Unique` and idempotency keys rely on this."""
+    """Sort the items of a set, so that equal sets are stored alike. `Unique` and idempotency keys rely on this."""
     order = sorted(range(len(items)), key=lambda index: json.dumps((items[index], found.get(index)), sort_keys=True))
     return [items[index] for index in order], {new: found[old] for new, old in enumerate(order) if old in found}
 
