@@ -68,9 +68,9 @@ def test_each_invalid_argument_is_reported(api):
     assert [error["field"] for error in errors] == fields
 
 
-def test_a_tuple_is_accepted_with_strict_json(api, settings):
-    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"STRICT_JSON": True}}}
-    assert api.post("/tasks", a_call(payload={"day": "2026-05-01", "size": [2, 3]})).status_code == 201
+def test_a_list_becomes_the_annotated_tuple(api):
+    answer = api.post("/tasks", a_call(payload={"day": "2026-05-01", "size": [2, 3]}))
+    assert ship.get_result(answer.json()["id"]).kwargs["size"] == (2, 3)
 
 
 def test_idempotency_keys_compare_the_stored_form(api):

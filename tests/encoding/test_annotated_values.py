@@ -125,4 +125,4 @@ def test_a_limit_has_one_key_for_a_value_and_its_stored_form():
 
 
 def test_undefined_metadata_in_an_annotation_does_not_matter():
-    assert as_argument(taking("Annotated[list[int], Marker]"), (1, 2)) == [1, 2]
+    assert as_argument(taking("Annotated[list[int], Marker]"), (1, 2)) == (1, 2)

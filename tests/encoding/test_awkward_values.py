@@ -18,35 +18,6 @@ pytestmark = pytest.mark.thorough
 
 dhara_inline, dhara_manual = plugin.dhara_inline, plugin.dhara_manual
 
-#: Values that survive a JSON round trip unchanged, and values that do not.
-SAME = ["text", 1, 2.5, True, None, [1, [2.0]], {"a": {"b": []}}, 2**70, "é\u2028😀"]
-CONVERTED = [(1, 2), {1: "a"}, -0.0, b"abc", [{"a": (1,)}], {"x": [{None: 1}]}, type("Name", (str,), {})("a")]
-COLLIDING = {1: "a", "1": "b"}
-
-
-def strictly(settings, backend):
-    options = {**settings.TASKS["default"]["OPTIONS"], "STRICT_JSON": True}
-    settings.TASKS = {"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}}
-
-
-@pytest.mark.oldest
-@pytest.mark.parametrize("backend", ["backend.DharaBackend", "testing.InlineBackend", "testing.ManualBackend"])
-def test_strict_json_refuses_what_does_not_come_back_the_same_in_every_mode(db, settings, backend):  # E07, E08
-    for value in CONVERTED:
-        receive.enqueue(value)  # accepted and converted
-    Task.objects.all().delete()
-    strictly(settings, f"django_dhara.{backend}")
-    for value in [*CONVERTED, COLLIDING]:
-        with pytest.raises(PayloadError, match=r"^args\[0\]"):
-            receive.enqueue(value)
-    assert not Task.objects.exists()
-    results = [receive.enqueue(value) for value in SAME]
-    assert [result.args for result in results] == [[value] for value in SAME]
-    if backend == "backend.DharaBackend":
-        results = run_all()
-    if backend != "testing.ManualBackend":
-        assert [result.return_value[0][1][0] for result in results] == [receive.func(value)[0][1][0] for value in SAME]
-
 
 @pytest.mark.parametrize("megabytes", [20, 100, 300])
 def test_arguments_above_the_limit_are_refused_with_their_size_and_without_a_copy(db, megabytes):  # E14

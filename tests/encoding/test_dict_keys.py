@@ -6,10 +6,11 @@ from datetime import date
 import pytest
 
 from django_dhara import Topic, Unique, every, publish, schedules, task
-from django_dhara.encoding import typed
-from django_dhara.encoding.calls import encode_return_value
+from django_dhara.encoding.annotations import ANY_CLASS
 from django_dhara.errors import PayloadError
 from django_dhara.events import topics
+from django_dhara.models import Task
+from django_dhara.steps import values
 from django_dhara.testing import assert_enqueued, run_all
 
 pytestmark = pytest.mark.django_db
@@ -41,9 +42,9 @@ def test_keys_are_kept_in_arguments_and_results(value, commits):
     assert [each.return_value for each in run_all()] == [value, value, {9: value}]
 
 
-@pytest.mark.parametrize("value", [{(1, 2): 3}, {1: 2, "1": 3}], ids=str)
+@pytest.mark.parametrize("value", [{range(2): 3}, {1: 2, "1": 3}], ids=str)
 def test_keys_that_cannot_be_kept_are_refused(value):
-    with pytest.raises(PayloadError, match="key"):
+    with pytest.raises(PayloadError, match=r"^args\[0\]\["):
         echo.enqueue(value)
 
 
@@ -58,7 +59,7 @@ def test_kept_keys_do_not_count_toward_the_size_limits(settings):
     echo_in_step.enqueue(value := [{1: 2}, [{1: 2}]] * 4)
     assert run_all()[0].return_value == value
     with pytest.raises(PayloadError, match="exceeds the limit"):
-        echo.enqueue({1: 2}, date(2030, 1, 1))
+        echo.enqueue(value, "x" * 50)
 
 
 @pytest.mark.parametrize(
@@ -71,19 +72,17 @@ def test_kept_keys_do_not_count_toward_the_size_limits(settings):
     ],
 )
 def test_a_few_exceptions_keep_the_note_short(value):
-    assert len(encode_return_value(echo, value, max_bytes=100_000).type_note) < 100
+    assert len(values.encode(value, lambda: ANY_CLASS, max_bytes=100_000)[1]) < 100
     echo.enqueue(value)
     assert run_all()[0].return_value == value
 
 
 @pytest.mark.parametrize("options", [{"idempotency_key": "k"}, {"unique": Unique("value")}], ids=["key", "unique"])
-def test_a_call_that_was_stored_with_strings_as_keys_is_a_duplicate(options, monkeypatch):
+def test_a_call_that_was_stored_with_strings_as_keys_is_a_duplicate(options):
     """Tables of formats 1 to 6 can have such calls."""
     value = {10: b"a", 9: (1, 2), b"k": 1e20}
-    with monkeypatch.context() as patch:
-        patch.setattr(typed, "key_note", lambda value: None)
-        first = echo.using(**options).enqueue(value)
-    assert set(first.args[0]) == {"10", "9", "k"}
+    first = echo.using(**options).enqueue({"10": "a", "9": [1, 2], "k": 1e20})
+    Task.objects.update(payload={"args": first.args, "kwargs": {}})
     assert echo.using(**options).enqueue(value).id == first.id
 
 

@@ -20,6 +20,7 @@ from django.utils.safestring import SafeString
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_dhara.encoding.calls import encode_return_value
 from django_dhara.encoding.payload import (
     MAX_DEPTH,
     Encoded,
@@ -30,15 +31,22 @@ from django_dhara.encoding.payload import (
     describe_exception,
     encode,
     encode_metadata,
-    encode_result,
     encode_value,
-    storable_result,
 )
 from django_dhara.errors import DharaError, PayloadError, PayloadTooLarge, PayloadTypeError
 
 pytestmark = pytest.mark.oldest
 
 MB = 1_000_000
+
+
+def encode_result(value, max_bytes):
+    return encode_value(value, "result", max_bytes=max_bytes)
+
+
+def storable_result(value, max_bytes):
+    outcome = encode_return_value(None, value, max_bytes=max_bytes)
+    return outcome.result, outcome.warning
 
 
 def encoded(*args, **kwargs):
@@ -196,7 +204,7 @@ def test_the_text_reads_back_with_the_same_value_and_hash_and_its_size_limit_is_
         return
     assert repr(json.loads(result.text)) == repr({"args": result.args, "kwargs": result.kwargs})
     assert decode(result.text) == (result.args, result.kwargs)
-    again = encode(result.args, result.kwargs, max_bytes=MB, strict=True)
+    again = encode(result.args, result.kwargs, max_bytes=MB)
     assert again == result
     assert canonical_hash(Encoded(*decode(result.text), "")) == canonical_hash(result)
     size = len(result.text.encode())
@@ -412,8 +420,8 @@ def test_strict_refuses_what_does_not_come_back_unchanged(value):
     assert "strict" in message
 
 
-def test_strict_mode_accepts_a_tuple_of_args_and_a_mapping_of_kwargs():
-    assert encode((1, "a"), MappingProxyType({"k": [2]}), max_bytes=MB, strict=True).kwargs == {"k": [2]}
+def test_a_tuple_of_args_and_a_mapping_of_kwargs_are_accepted():
+    assert encode((1, "a"), MappingProxyType({"k": [2]}), max_bytes=MB).kwargs == {"k": [2]}
 
 
 # --- Hashes
@@ -533,25 +541,10 @@ def test_a_clean_result_is_stored_without_a_warning():
     assert storable_result({"ok": True}, max_bytes=MB) == ('{"ok":true}', None)
 
 
-@pytest.mark.parametrize(
-    ("value", "stored"),
-    [
-        ("a\0b", "a\ufffdb"),
-        ({"k": ["\0"]}, {"k": ["\ufffd"]}),
-        ({"k\0": 1}, {"k\ufffd": 1}),
-        ("\ud800é", "\\ud800é"),
-        ({os.fsdecode(b"caf\xe9.txt"): 1}, {"caf\\udce9.txt": 1}),
-        ({"score": float("nan"), "x": [float("inf"), 1.5]}, {"score": None, "x": [None, 1.5]}),
-        (Float("nan"), None),
-        (b"caf\xe9.txt", "caf\\xe9.txt"),
-    ],
-    ids=ascii,
-)
-def test_an_unstorable_result_is_sanitized_with_a_warning(value, stored):
+@pytest.mark.parametrize("value", ["a\0b", {"k": ["\0"]}, {"k\0": 1}, {os.fsdecode(b"caf\xe9.txt"): 1}], ids=ascii)
+def test_a_result_is_never_mended(value):
     text, warning = storable_result(value, max_bytes=MB)
-    assert json.loads(text) == stored
-    assert "changed" in warning
-    assert "result" in warning
+    assert (text, "PostgreSQL cannot store" in warning) == ("null", True)
 
 
 class Hostile(type):
@@ -585,7 +578,7 @@ class Hostile(type):
         lambda: BrokenSequence(raised(Unprintable())),
     ],
 )
-def test_a_result_that_cannot_be_sanitized_is_stored_as_null_with_a_warning(make):
+def test_a_result_that_cannot_be_kept_is_stored_as_null_with_a_warning(make):
     text, warning = storable_result(make(), max_bytes=MB)
     assert text == "null"
     assert "stored as null" in warning

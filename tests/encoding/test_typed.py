@@ -4,7 +4,7 @@ import builtins
 import enum
 import json
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from dataclasses import InitVar, dataclass, field, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -37,6 +37,7 @@ from django_dhara.errors import (
 )
 from django_dhara.run.cutoff import _STOP_ERRORS
 from tests.app.models import Note, Parcel, Seat
+from tests.encoding.generated import exactly
 from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
 
 pytestmark = pytest.mark.versions
@@ -67,82 +68,10 @@ def round_trip(value, annotation=Value):
     return receive(encode(value, annotation).text, annotation)
 
 
-def exactly(value):
-    """A form of the value that is equal only for the same types, time zones and digits."""
-    if is_dataclass(value):
-        return type(value), [exactly(getattr(value, each.name)) for each in fields(value)]
-    if isinstance(value, pydantic.BaseModel):
-        return type(value), exactly(dict(value)), sorted(value.model_fields_set)
-    if isinstance(value, (list, tuple)):
-        return type(value), [*map(exactly, value)]
-    if isinstance(value, (set, frozenset, dict)):
-        return type(value), sorted(repr(exactly(each)) for each in (value.items() if type(value) is dict else value))
-    if isinstance(value, (datetime, time)):
-        return type(value), value.isoformat(), getattr(value.tzinfo, "key", None)
-    return type(value), repr(value)
-
-
-ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("Australia/Lord_Howe"), timezone(timedelta(hours=-3, seconds=7))])
-TEXT = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=4)
-LINES = st.builds(Line, st.decimals(allow_nan=False), st.frozensets(st.sampled_from(Parcel.Size)))
-SCALARS = st.one_of(
-    st.none(),
-    st.booleans(),
-    st.integers(),
-    st.floats(allow_nan=False, allow_infinity=False).map(lambda number: number + 0.0),
-    TEXT,
-    st.binary(max_size=4),
-    st.uuids(),
-    st.dates(),
-    st.times(timezones=ZONES),
-    st.datetimes(timezones=ZONES),
-    st.timedeltas(),
-    st.decimals(allow_nan=False),
-    st.sampled_from([*Color, *Level, *Holiday, *Parcel.Size, Access(0), Access.READ | Access.WRITE]),
-    st.builds(Point, st.integers(), st.sampled_from(Color)),
-    LINES,
-)
-HASHABLE = SCALARS | st.tuples(SCALARS, SCALARS) | st.frozensets(SCALARS, max_size=2)
-VALUES = st.recursive(
-    SCALARS | st.builds(Invoice, due=st.datetimes(timezones=ZONES), lines=st.lists(LINES, max_size=2)),
-    lambda inner: st.one_of(
-        st.lists(inner, max_size=3),
-        st.tuples(inner, inner),
-        st.sets(HASHABLE, max_size=3),
-        st.dictionaries(TEXT | st.uuids(), inner, max_size=3),
-        st.dictionaries(HASHABLE, inner, max_size=1),
-        st.builds(Basket, st.lists(LINES, max_size=2), inner),
-    ),
-    max_leaves=8,
-)
-
-
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15 or later")
-def test_a_frozendict_arrives_as_a_dict_and_is_refused_in_a_set():
-    value = builtins.frozendict({1: Decimal(2)})
-    assert exactly(round_trip(value)) == exactly({1: Decimal(2)})
-    with pytest.raises(PayloadTypeError, match="which a set cannot hold"):
-        encode({value})
-
-
-def through_postgresql(text):
-    with connection.cursor() as cursor:
-        return cursor.execute("SELECT %s::jsonb::text", [text]).fetchone()[0]
-
-
-@pytest.mark.thorough
-@pytest.mark.django_db
-@settings(derandomize=True, max_examples=400, deadline=None, database=None)
-@given(VALUES)
-@example(datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1))
-@example(datetime(2026, 3, 29, 2, 30, tzinfo=BERLIN))  # a time that the clocks skip
-@example([timedelta.min, timedelta.max, timedelta(microseconds=-1), Decimal("NaN"), 1e22, Color.NONE, None])
-def test_nested_values_survive_postgresql_as_arguments_and_as_results(value):
-    value = [ID, value]  # with a typed value in it, even tuples and integer keys are preserved
-    assert exactly(receive(through_postgresql(encode(value).text))) == exactly(value)
-    outcome = calls.encode_return_value(echo, value, max_bytes=1_000_000)
-    plain, note = (json.loads(through_postgresql(text)) for text in (outcome.result, outcome.type_note))
-    assert exactly(calls.stored_result(plain, note).restore(echo)) == exactly(value)
+def test_a_frozendict_is_refused():
+    with pytest.raises(PayloadTypeError, match="frozendict would arrive as a plain dict"):
+        encode(builtins.frozendict({1: Decimal(2)}))
 
 
 @pytest.mark.parametrize(
@@ -172,10 +101,22 @@ def test_the_stored_format_does_not_change():
             ["dict", ["datetime", "Europe/Berlin"], ["json", null]], ["tuple", null, "bytes"]]]}}"""
     value = [Line(Decimal(2), frozenset([Parcel.Size.LARGE])), {7: datetime(2026, 5, 1, 9, tzinfo=BERLIN)}, (1, b"\0")]
     assert exactly(receive(text)) == exactly(value)
+    assert encode(value).args == json.loads(text)["args"]
+
+
+def test_the_format_with_records_and_orders_does_not_change():
+    text = """{"args": [[{"x": 1, "color": "red"}, {"a": "NaN", "bb": ["x"]}]], "kwargs": {},
+        "ended": "This task has typed arguments, which need a newer django_dhara.",
+        "types": {"kwargs": {}, "args": [["classes",
+            ["list", ["namedtuple", "Point", {"color": ["enum", "Color", null, 0]}, 1],
+                ["OrderedDict", ["dict", {"a": "float", "bb": ["deque", null, 5]}, null, [1, 0]]]],
+            [[false, {"\\"red\\"": "RED"}], {"x": "int", "color": "Color"}]]]}}"""
+    value = [Point(1, Color.RED), OrderedDict(bb=deque("x", 5), a=float("nan"))]
+    assert exactly(receive(text)) == exactly(value)
     assert json.loads(encode(value).text) == json.loads(text)
 
 
-@pytest.mark.parametrize("value", ["2026-05-01", (1, 2), {"1": "a"}, b"text", 1e16, OrderedDict(a=1)])
+@pytest.mark.parametrize("value", ["2026-05-01", [1, 2], {"1": "a", "id": 2}, 1e16])
 def test_json_values_get_no_type_notes_whatever_the_annotation(value):
     before = payload.encode([value], {}, max_bytes=1000)
     assert encode(value, date | Point | tuple[int, ...]) == before
@@ -274,18 +215,10 @@ def test_the_label_of_a_model_stands_for_the_model(db):
 
 def test_choices_arrive_as_their_values_unless_the_annotation_mentions_them():
     assert encode([Parcel.Size.SMALL, Level.LOW], list[str | int]) == payload.encode([["S", 1]], {}, max_bytes=99)
-    with pytest.raises(PayloadError, match="is not annotated, and would arrive as its value"):
-        encode(Level.LOW, int, strict=True)
-
-
-def test_strict_mode_accepts_whatever_comes_back_unchanged():
-    assert receive(encode((ID, {1: b"a"}), strict=True).text) == (ID, {1: b"a"})
-    with pytest.raises(PayloadError, match="tuple would be stored as"):
-        encode((1, 2), tuple[int, int], strict=True)
 
 
 def test_an_annotation_that_cannot_be_evaluated_matters_only_if_a_class_is_needed():
-    assert round_trip([ID, Point(1, 2)], "Missing") == [ID, (1, 2)]
+    assert round_trip([ID, (1, 2)], "Missing") == [ID, (1, 2)]
     with pytest.raises(PayloadTypeError, match="uses 'Missing', which is not defined at run time; import it"):
         encode(Color.RED, "Level | Missing")
     assert round_trip(Color.RED, "Color | Missing") is Color.RED
@@ -345,9 +278,14 @@ class Refund:
     reason: str = "none"
 
 
-def test_the_only_class_of_an_annotation_can_be_renamed_and_gain_or_lose_fields():
-    assert receive(encode(Charge(5), Charge).text, Refund) == Refund(5)
-    assert receive(encode(Refund(5), Refund).text, Charge) == Charge(5)
+def renamed(text, old, new):
+    """The stored call as if the class `new` had had the fields of `old` before a deploy."""
+    return text.replace(f'"{old.__qualname__}"', f'"{new.__qualname__}"')
+
+
+def test_the_only_class_of_an_annotation_is_not_taken_for_another():
+    with pytest.raises(PayloadError, match="instance of Charge, which the annotation does not mention"):
+        receive(encode(Charge(5), Charge).text, Refund)
 
 
 def test_one_of_several_classes_is_never_taken_for_another():
@@ -359,8 +297,9 @@ def test_one_of_several_classes_is_never_taken_for_another():
 
 
 def test_a_new_required_field_is_reported():
-    with pytest.raises(PayloadError, match=r"does not fit the parameter 'value'. Webhook.url is missing"):
-        receive(encode(Invoice(due=datetime(2026, 1, 1)), Invoice).text, Webhook)
+    Dated = pydantic.create_model("Dated", __base__=Invoice, url=str)  # noqa: N806 - a class
+    with pytest.raises(PayloadError, match=r"does not fit the parameter 'value'. Dated.url is missing"):
+        receive(renamed(encode(Invoice(due=datetime(2026, 1, 1)), Invoice).text, Invoice, Dated), Dated)
 
 
 @pytest.mark.parametrize(
@@ -395,7 +334,7 @@ def test_cycles_and_huge_values_are_refused_quickly():
         encode(huge, max_bytes=10_000)
     with pytest.raises(PayloadError, match=r"args\[0\].extra: found a NUL"):
         encode(Basket([], "\0"))
-    with pytest.raises(PayloadError, match="two keys are both stored as"):
+    with pytest.raises(PayloadError, match="another key is also stored as"):
         encode({ID: 1, str(ID): 2})
 
 
@@ -441,9 +380,10 @@ class TestModels:
         [[restored], _] = calls.restore_call(echo, stored.args, {}, stored.types)
         assert (restored, restored._state.db) == (parcel, "archive")
 
-    def test_a_renamed_model_is_found_but_another_model_is_not_used_instead(self):
-        text = encode(note := Note.objects.create(), Note).text
-        assert receive(text.replace("app.note", "app.memo"), Note) == note
+    def test_another_model_is_never_used_instead(self):
+        text = encode(Note.objects.create(), Note).text
+        with pytest.raises(PayloadError, match=r"instance of app\.memo, which the annotation does not mention"):
+            receive(text.replace("app.note", "app.memo"), Note)
         with pytest.raises(PayloadError, match=r"instance of app\.note, which the annotation does not mention"):
             receive(text, User)
 
@@ -526,15 +466,15 @@ def test_a_pydantic_model_is_restored_in_a_process_that_has_not_resolved_its_for
 
     monkeypatch.setitem(globals(), "Address", pydantic.HttpUrl)
     sent = pydantic.create_model("Sent", url=list[pydantic.HttpUrl])(url=["https://example.com/"])
-    assert receive(encode(sent, type(sent)).text, Sitemap).url == sent.url
+    assert receive(renamed(encode(sent, type(sent)).text, type(sent), Sitemap), Sitemap).url == sent.url
 
 
 def test_a_dataclass_with_its_own_constructor_can_gain_only_fields_with_a_default():
     text = encode(Money(2), Money).text
-    received = receive(text.replace('"currency"', '"a"').replace('"notes"', '"b"'), Money)
+    received = receive(text.replace(',"currency":"CHF","notes":["paid"]', ""), Money)
     assert vars(received) == {"cents": 200, "currency": "EUR", "notes": []}
     with pytest.raises(PayloadError, match=r"Money\.cents is missing"):
-        receive(text.replace('"cents"', '"a"'), Money)
+        receive(text.replace('"cents":200,', ""), Money)
 
 
 def test_pydantic_classes_can_gain_fields_with_a_default():
@@ -546,8 +486,8 @@ def test_pydantic_classes_can_gain_fields_with_a_default():
     class Longer(Counted):
         copy_of_cents: int = pydantic.Field(default_factory=lambda values: values["cents"])
 
-    assert receive(encode(Charge(5), Charge).text, Tip) == Tip(5)
-    assert receive(encode(Counted(cents=2), Counted).text, Longer).copy_of_cents == 200
+    assert receive(renamed(encode(Charge(5), Charge).text, Charge, Tip), Tip) == Tip(5)
+    assert receive(renamed(encode(Counted(cents=2), Counted).text, Counted, Longer), Longer).copy_of_cents == 200
 
 
 def test_an_extra_value_does_not_replace_the_pydantic_field_of_the_same_name():
@@ -560,19 +500,12 @@ def test_classes_are_found_in_the_type_parameters_of_a_function():
     namespace = {"Color": Color}
     exec("def paint[C: Color](color: 'C'): ...", namespace)
     paint = SimpleNamespace(func=namespace["paint"], takes_context=False)
-    assert calls.encode_call(paint, [Color.RED], {}, max_bytes=999).types.args == [["enum", "Color", None]]
+    assert calls.encode_call(paint, [Color.RED], {}, max_bytes=999).types.args[0][1][:2] == ["enum", "Color"]
 
 
 def test_the_annotations_of_a_recursive_class_are_evaluated_once():
     parent = annotations_of(taking(Basket))[0].of_field(Basket, "parent").of_field(Basket, "parent")
     assert parent.of_field(Basket, "parent") is parent
-
-
-def test_a_result_that_is_changed_to_be_storable_keeps_its_types():
-    outcome = calls.encode_return_value(echo, [ID, b"a", float("nan"), "\0"], max_bytes=999)
-    assert calls.stored_result_of(outcome).restore(echo) == [ID, b"a", None, "\ufffd"]
-    assert outcome.warning.startswith("changed to be storable")
-    assert calls.encode_return_value(echo, [ID] * 5, max_bytes=195).type_note is None
 
 
 @pytest.mark.django_db
@@ -589,11 +522,6 @@ def test_a_model_that_reads_its_fields_when_it_is_created_is_loaded_with_one_que
             assert round_trip(effects, list[Effect]) == effects
     finally:
         post_init.disconnect(remember, sender=Effect)
-
-
-def test_the_notes_count_toward_the_size_limit():
-    with pytest.raises(PayloadTooLarge):
-        encode(ID, max_bytes=80)
 
 
 def test_an_enum_member_that_is_too_large_is_not_stored_by_name_instead():

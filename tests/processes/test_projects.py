@@ -44,6 +44,18 @@ def draw_slowly():
     # The pauses give the worker time to poll, which draws a random delay.
     return [time.sleep(0.3) or random.random() for _ in range(4)]
 """
+CACHED_INSTANCE = """
+from django.db import connection
+from django_dhara.encoding.calls import encode_return_value, stored_result_of
+from tests.app.models import Parcel
+from tests.app.typed import echo
+parcel = Parcel.objects.create(owner="old")
+stored = stored_result_of(encode_return_value(echo, parcel, max_bytes=1000))
+cached = lambda rows=Parcel._base_manager.filter(pk__in=[parcel.pk]): list(rows.all())[0].owner
+before = cached()
+connection.cursor().execute("UPDATE app_parcel SET owner = 'new'")
+print(f"cached: {before}, loaded: {stored.restore(echo).owner}, cached again: {cached()}")
+"""
 CACHED_RESULT = """
 from tests.app.tasks import add
 result = add.enqueue(1, 2)
@@ -131,6 +143,11 @@ def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, pr
     database.add("fail", max_attempts=1)
     settings = "import django_dhara.telemetry.log_lines\nLOGGING['disable_existing_loggers'] = True"
     crew.start(**project(settings)).says("django_dhara.worker", "the reason")
+
+
+def test_cachalot_does_not_hide_a_change_to_an_instance(crew, project):
+    settings = project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]\nCACHALOT_INVALIDATE_RAW = False")
+    crew.run("shell", "-c", CACHED_INSTANCE, **settings).says("cached: old, loaded: new, cached again: old")
 
 
 def test_cachalot_does_not_cache_tasks(crew, project):

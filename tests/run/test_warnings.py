@@ -52,9 +52,9 @@ def test_a_replay_on_another_path_is_an_error_and_not_a_warning(either):
 
 
 @pytest.mark.quick
-def test_a_result_that_is_lost_or_changed(either):
+def test_a_result_that_is_lost(either):
     results = map(warned.give.enqueue, ("object", "nan", "none"))
-    assert list(map(kinds, results)) == [["result_lost"], ["value_changed"], []]
+    assert list(map(kinds, results)) == [["result_lost"], [], []]
 
 
 def test_only_subtasks_that_an_earlier_run_has_added_count_as_repeated(either):
