@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import django_dhara
-from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
+from django_dhara.errors import PayloadTooLarge, PayloadTypeError
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.testing import plugin, run_all

@@ -181,9 +181,8 @@ def test_minus_zero_loses_its_sign():
 
 @pytest.mark.parametrize("value", [True, None, 1, 1.0, "é\u2028😀", [], {}, {"a": [1.5, {"b": None}]}])
 def test_a_json_value_stays_as_it_is(value):
-    for strict in (False, True):
-        result = plain(value, strict=strict)
-        assert repr(result) == repr(value)
+    result = plain(value)
+    assert repr(result) == repr(value)
         assert type(result) is type(value)
 
 
@@ -393,31 +392,6 @@ def test_a_call_from_a_deep_stack_fails_cleanly():
                 deep(levels)
             except RecursionError:
                 raise AssertionError("escaped") from None
-
-
-@pytest.mark.parametrize(
-    "value",
-    [
-        (1,),
-        {1: 1},
-        {None: 1},
-        -0.0,
-        b"a",
-        SafeString("a"),
-        {SafeString("a"): 1},
-        Float(1.5),
-        Count(1),
-        OrderedDict(a=1),
-        deque(),
-        UserDict(),
-    ],
-    ids=repr,
-)
-def test_strict_refuses_what_does_not_come_back_unchanged(value):
-    plain(value)
-    message = refusal({"a": [value]}, strict=True)
-    assert message.startswith("args[0].a[0]")
-    assert "strict" in message
 
 
 def test_a_tuple_of_args_and_a_mapping_of_kwargs_are_accepted():

@@ -5,8 +5,8 @@ import enum
 import json
 import sys
 from collections import OrderedDict, deque
-from dataclasses import InitVar, dataclass, field, fields, is_dataclass
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from dataclasses import InitVar, dataclass, field
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
 from types import SimpleNamespace
@@ -22,8 +22,6 @@ from django.contrib.auth.models import AnonymousUser, User
 from django.db import OperationalError, connection
 from django.db.models.signals import post_init
 from django.utils.functional import SimpleLazyObject
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
 from django_dhara.encoding import calls, payload
 from django_dhara.encoding.annotations import annotations_of
@@ -37,8 +35,8 @@ from django_dhara.errors import (
 )
 from django_dhara.run.cutoff import _STOP_ERRORS
 from tests.app.models import Note, Parcel, Seat
+from tests.app.typed import Basket, Color, Invoice, Level, Line, Point, Value, echo
 from tests.encoding.generated import exactly
-from tests.app.typed import Access, Basket, Color, Holiday, Invoice, Level, Line, Point, Value, echo
 
 pytestmark = pytest.mark.versions
 

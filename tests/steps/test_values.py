@@ -1,22 +1,14 @@
 """A function gets a copy of the value of a step or a message. `tests/encoding/test_places.py` checks that it is faithful."""
 
-from collections import Counter, OrderedDict, deque
-from dataclasses import dataclass
-from datetime import date
 from decimal import Decimal
 from typing import Any, Literal, NotRequired, TypedDict
 
 import pytest
-from django.db.models import Value
-from django.http import HttpResponse
-from pydantic import BaseModel
 
 from django_dhara import send
 from django_dhara.errors import PayloadError
-from django_dhara.states import State
-from tests.app.models import Book, Shelf
 from tests.app.typed import Line
-from tests.support.durable_runs import enqueue, finish, pass_deadlines, work
+from tests.support.durable_runs import enqueue, pass_deadlines, work
 
 pytestmark = pytest.mark.django_db
 
