@@ -97,10 +97,10 @@ def order_of(names: Collection[str]) -> list[int] | None:
 
     Positions are shorter than names, and equal for all dicts of one shape.
     """
-    return _cached_order(tuple(names)) if len(names) < 100 else _order(names)
+    return (_order if len(names) > _MAX_CACHED_KEYS else _cached_order)(tuple(names))
 
 
-def _order(names: Collection[str]) -> list[int] | None:
+def _order(names: tuple[str, ...]) -> list[int] | None:
     stored = sorted(names, key=jsonb_position)
     if stored == [*names]:
         return None
@@ -108,15 +108,21 @@ def _order(names: Collection[str]) -> list[int] | None:
     return [positions[name] for name in names]
 
 
-_cached_order = lru_cache(maxsize=256)(_order)
-
-
 def in_order(plain: dict[str, Any], order: Sequence[int] | None) -> dict[str, Any]:
-    """Undo `order_of()`. If another program has added or removed keys, they stay as they are."""
-    if not order or sorted(order) != [*range(len(plain))]:
-        return plain
-    stored = sorted(plain, key=jsonb_position)
-    return {stored[position]: plain[stored[position]] for position in order}
+    """Return a copy with the keys in the order of `order_of()`, unless another program has added or removed some."""
+    if not order:
+        return dict(plain)
+    names = (_names if len(plain) > _MAX_CACHED_KEYS else _cached_names)(tuple(plain), tuple(order))
+    return {name: plain[name] for name in names}
+
+
+def _names(names: tuple[str, ...], order: tuple[int, ...]) -> Sequence[str]:
+    stored = sorted(names, key=jsonb_position)
+    return [stored[position] for position in order] if sorted(order) == [*range(len(names))] else names
+
+
+_MAX_CACHED_KEYS = 100
+_cached_order, _cached_names = lru_cache(maxsize=256)(_order), lru_cache(maxsize=256)(_names)
 
 
 def jsonb_position(name: str) -> tuple[int, str]:
@@ -129,7 +135,7 @@ def parts_of(note: Note) -> Iterator[Any]:
     stack = [note]
     while stack:
         yield (part := stack.pop())
-        if isinstance(part, list | tuple):
+        if isinstance(part, (list, tuple)) and not (part and type(part[0]) is int):  # an order can be long
             stack += part[1:2] if part and part[0] == "classes" else reversed(part)
         elif isinstance(part, dict):
             stack += [part[key] for key in sorted(part, reverse=True)]

@@ -83,6 +83,8 @@ class _Restorer:
         if note is None:
             return plain
         kind, *details = [note] if isinstance(note, str) else note
+        if kind == "dict":
+            return self._restore_dict(plain, annotation, *details)
         if kind in _SCALARS:
             return _SCALARS[kind](plain, *details)
         if kind in _COLLECTIONS:
@@ -110,7 +112,7 @@ class _Restorer:
     ) -> dict[Any, Any]:
         plain, restore = in_order(plain, order), self.restore
         if values is None and keys is None:
-            return dict(plain)
+            return plain
         return {
             restore(key, note_at(keys, key), annotation): restore(item, note_at(values, key), annotation)
             for key, item in plain.items()
@@ -327,4 +329,4 @@ _WRAPPERS: dict[str, Callable[..., Any]] = {
     "fold": lambda value: value.replace(fold=1),
     "tzname": lambda value, name: value.replace(tzinfo=timezone(value.utcoffset(), name)),
 }
-_OTHER_KINDS = ("classes", "dict", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")
+_OTHER_KINDS = ("classes", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")

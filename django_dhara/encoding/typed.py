@@ -137,6 +137,8 @@ class Converter(Walk):
         return normalise_leaf(text, self, 0), note
 
     def _float(self, value: float, place: _Place, depth: int) -> Converted:
+        if 0 < abs(value) < 1e16:
+            return value, None
         if not isfinite(value):
             return self._typed(json.dumps(value), "float")
         return normalise_leaf(value, self, depth), "-0.0" if not value and copysign(1, value) < 0 else None

@@ -183,7 +183,7 @@ def test_minus_zero_loses_its_sign():
 def test_a_json_value_stays_as_it_is(value):
     result = plain(value)
     assert repr(result) == repr(value)
-        assert type(result) is type(value)
+    assert type(result) is type(value)
 
 
 def test_the_callers_containers_are_copied():

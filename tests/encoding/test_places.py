@@ -7,13 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo
 from decimal import Decimal
 from functools import cached_property
-from importlib import import_module
 from threading import Lock
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-import django
 import pydantic
 import pytest
 from django.db import transaction
@@ -31,6 +29,7 @@ from django_dhara.events import topics
 from django_dhara.models import Event, Task
 from django_dhara.states import State
 from tests.app.models import Parcel
+from tests.app.tasks import django_task
 from tests.app.typed import Basket, Color, Value, echo, untyped
 from tests.encoding.generated import VALUES, exactly
 from tests.support.durable_runs import enqueue, finish, outcome, pass_deadlines, work
@@ -40,7 +39,6 @@ pytestmark = [pytest.mark.django_db, pytest.mark.versions]
 ID = UUID(int=7)
 BERLIN = ZoneInfo("Europe/Berlin")
 ROW = {"name": "Lee", "city": "Oslo", "n": 1}
-django_task = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks").task
 given_values, received = [], []
 
 
@@ -142,7 +140,7 @@ def check_arrives(place, value):
         try:
             assert exactly(place(value)) == exactly(value)
         except (PayloadError, ResultMissing) as error:
-            assert "another key is also stored as" in str(error)  # noqa: PT017 - the only reason to refuse these values
+            assert "another key is also stored as" in str(error)  # the only reason to refuse these values
         transaction.set_rollback(True)
 
 
@@ -164,7 +162,7 @@ class Summer(tzinfo):
         (HttpResponse().headers, "ResponseHeaders would arrive as a plain dict"),
         ([range(3)], r"\[0\]: range would arrive as a plain list"),
         (type("Money", (Decimal,), {})(1), "Money would arrive as a plain Decimal"),
-        (namedtuple("Pair", "a b")(1, 2), "Pair to the annotation"),  # noqa: PYI024
+        (namedtuple("Pair", "a b")(1, 2), "Pair to the annotation"),
         (Status.OPEN, "Status to the annotation"),
         (datetime(2026, 1, 1, tzinfo=Summer()), "would arrive as a fixed offset"),
         ("a\0", "NUL"),

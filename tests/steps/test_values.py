@@ -1,4 +1,4 @@
-"""A function gets a copy of the value of a step or a message. `tests/encoding/test_places.py` checks that it is faithful."""
+"""A message is converted to the type that its receiver names. See also `tests/encoding/test_places.py`."""
 
 from decimal import Decimal
 from typing import Any, Literal, NotRequired, TypedDict
