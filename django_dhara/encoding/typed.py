@@ -304,7 +304,8 @@ class Converter(Walk):
         return self._records[cls]
 
     def _enum(self, value: Enum, place: _Place, depth: int) -> Converted:
-        cls, annotation, self.is_typed = type(value), place.annotation, True
+        cls: Any = type(value)
+        annotation, self.is_typed = place.annotation, True
         equals_value = isinstance(value, str | int)
         is_choice = equals_value and (self._is_lenient or str(value) == str(value.value))
         if is_choice and (annotation.expects_plain(value, cls.__name__) or not _find_class("enum", cls, annotation)):
@@ -443,8 +444,7 @@ _BASE_VALUES = frozenset(
 )
 
 
-@lru_cache(maxsize=1000)
-def _rule_for(cls: type) -> _Rule:
+def _find_rule(cls: type) -> _Rule:
     if rule := _RULES.get(class_name(cls)):
         return rule
     special = {
@@ -455,6 +455,9 @@ def _rule_for(cls: type) -> _Rule:
     }
     method: _Rule = vars(Converter)[next(filter(special.get, special), None) or f"_{kind_of(cls) or 'other'}"]
     return method
+
+
+_rule_for: Callable[[Any], _Rule] = lru_cache(maxsize=1000)(_find_rule)
 
 
 def _base_of(cls: type) -> type | None:
@@ -472,7 +475,7 @@ def _sort(items: list[Any], found: dict[int, Note]) -> tuple[list[Any], dict[int
 
 
 @lru_cache(maxsize=1000)
-def _values_of(cls: type) -> Annotation:
+def _values_of(cls: Any) -> Annotation:
     return Annotation(f"the values of {cls.__qualname__}")
 
 
@@ -491,7 +494,7 @@ def _check_attributes(instance: Any, values: dict[str, Any], create: Callable[[d
         return
     rebuilt = classes.other_attributes(create(snapshot(values)), values)
     for name, value in sorted(attributes.items()):
-        is_comparable = type(value).__eq__ is not object.__eq__  # unlike a lock or a client, for example
+        is_comparable = any("__eq__" in vars(base) for base in type(value).__mro__[:-1])  # unlike a lock
         if name not in rebuilt or (is_comparable and (rebuilt[name] == value) is False):
             raise Refused(f"this {type(instance).__qualname__} would lose its attribute {name!r}; make that a field")
 

@@ -1,10 +1,12 @@
 """A deploy cannot change the meaning of a waiting argument."""
 
 import sys
+from io import StringIO
 from types import ModuleType
 
 import pytest
-from django.core import checks
+from django.core.management import call_command
+from django.core.management.base import SystemCheckError
 
 from django_dhara import task
 from django_dhara.encoding.annotations import _cached_annotations
@@ -51,9 +53,11 @@ def enqueue_and_deploy(deploy, kind, old, value, new):
 
 
 def reported():
-    return " ".join(
-        each.msg for each in checks.run_checks(tags=["database"], databases=["default"]) if each.is_serious()
-    )
+    try:
+        call_command("check", databases=["default"], tags=["database"], stdout=StringIO(), stderr=StringIO())
+    except SystemCheckError as error:
+        return str(error)
+    return ""
 
 
 CLASSES = DATACLASS, *_ = "@dataclass\nclass Value", "class Value(NamedTuple)", "class Value(BaseModel)"

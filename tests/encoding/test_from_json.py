@@ -140,7 +140,7 @@ OTHER_SPELLINGS = [
     (list[Color], ["RED", "blue", "2"], [Color.RED, Color.BLUE, Color.BLUE]),
     (Access, "read | WRITE", Access.READ | Access.WRITE),
     (Point, [1, "red"], Point(1, Color.RED)),
-    (tuple[int, int, bool, float], ["7", 7.0, "True", 1], [7, 7, True, 1.0]),
+    (tuple[int, int, bool, float], ["7", 7.0, "True", 1], (7, 7, True, 1.0)),
     (int | date, "7", 7),
     (bytes, "text", "text"),
     (Invoice, {"due": "2026-05-01T12:00Z", "paymentId": "x"}, Invoice(due=NOON, paymentId="x")),

@@ -14,7 +14,6 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
-from django.db import transaction
 from django.db.models import QuerySet
 from django.http import HttpResponse, QueryDict
 from django.utils.safestring import mark_safe
@@ -136,12 +135,11 @@ def test_many_more_values_arrive_as_they_were_passed(place, value):
 
 
 def check_arrives(place, value):
-    with transaction.atomic():
-        try:
-            assert exactly(place(value)) == exactly(value)
-        except (PayloadError, ResultMissing) as error:
-            assert "another key is also stored as" in str(error)  # the only reason to refuse these values
-        transaction.set_rollback(True)
+    try:
+        assert exactly(place(value)) == exactly(value)
+    except (PayloadError, ResultMissing) as error:
+        assert "another key is also stored as" in str(error)  # the only reason to refuse one of these values
+    Task.objects.filter(finished_at=None).delete()
 
 
 class Status(str, enum.Enum):  # noqa: UP042 - unlike a StrEnum, it is not formatted as its value

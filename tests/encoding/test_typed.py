@@ -125,7 +125,7 @@ def test_json_values_get_no_type_notes_whatever_the_annotation(value):
 def test_the_note_of_a_long_list_or_dict_does_not_grow_with_it():
     ids = [uuid4() for _ in range(1000)]
     assert encode(ids).types.args == [["list", "uuid"]]
-    assert encode(dict.fromkeys(ids, Decimal(1))).types.args == [["dict", "decimal", "uuid"]]
+    assert encode(dict.fromkeys(sorted(ids), Decimal(1))).types.args == [["dict", "decimal", "uuid"]]
 
 
 T = TypeVar("T")
