@@ -125,8 +125,8 @@ class _Restorer:
         self, plain: Any, annotation: Annotation, name: str, note: Note, record: int | None = None
     ) -> Any:
         value = self.restore(plain, note, annotation)
-        names: dict[str, str]
-        equals_value, names = (isinstance(value, str | int), {}) if record is None else self._records[record]
+        no_record: Any = isinstance(value, str | int), {}
+        equals_value, names = no_record if record is None else self._records[record]
         short_name = name.removeprefix(ONE_OF_SEVERAL).rpartition(".")[2]
         if equals_value and (annotation.expects_plain(value, short_name) or not classes_of_kind("enum", annotation)):
             # The annotation has no enum, so the function expects the plain value. `enqueue()` passes it the same way.

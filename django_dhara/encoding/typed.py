@@ -322,7 +322,8 @@ class Converter(Walk):
         return plain, ["enum", name, note, position]
 
     def _dataclass(self, value: Any, place: _Place, depth: int) -> Converted:
-        cls, self.is_typed = type(value), True
+        cls: Any = type(value)
+        self.is_typed = True
         name = self._name("dataclass", cls, place, "dataclasses.asdict(value)")
         values = {field: getattr(value, field) for field in _field_names(cls) if hasattr(value, field)}
         plain, found, position = self._fields(cls, values, _Place(place.annotation, None), depth)
