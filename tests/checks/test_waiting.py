@@ -1,7 +1,7 @@
 """`check --database` and the doctor compare waiting tasks and schedules with the code that is about to be deployed."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from enum import Enum
 from io import StringIO
 
@@ -191,7 +191,7 @@ def test_reports_a_removed_enum_member_and_shows_no_redacted_value(settings, red
     settings.DHARA = {"REDACT": redact}
     old = Enum("Plan", {"FREE": "free", "SECRET": "secret"})
     _, result = enqueue_many([taking(old).bind(member) for member in old])
-    taking(Enum("Renamed", {"FREE": "free"}))
+    taking(Enum("Plan", {"FREE": "free"}))
     [message] = check()
     assert message.startswith(f"(dhara.E026) 1 task of {NAME} ({result.id}): The stored value does not fit the param")
     assert ("secret" in message) == (not redact)
@@ -199,7 +199,7 @@ def test_reports_a_removed_enum_member_and_shows_no_redacted_value(settings, red
 
 def test_reports_a_new_field_without_a_default():
     taking(Line).enqueue(value=Line(1))
-    taking(Basket)
+    taking(make_dataclass("Line", ["price", "sizes", "lines"]))
     assert "'lines'" in check()[0]
 
 

@@ -67,6 +67,7 @@ MEMBERS = "ARCHIVE = auto(); KEEP = auto()"
 REFUND = "amount: int = 0", "Value(amount=500)"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "old", "value", "new", "message"),
     [

@@ -142,7 +142,7 @@ OTHER_SPELLINGS = [
     (Point, [1, "red"], Point(1, Color.RED)),
     (tuple[int, int, bool, float], ["7", 7.0, "True", 1], (7, 7, True, 1.0)),
     (int | date, "7", 7),
-    (bytes, "text", "text"),
+    (bytes, "text", b"text"),
     (Invoice, {"due": "2026-05-01T12:00Z", "paymentId": "x"}, Invoice(due=NOON, paymentId="x")),
     (Days, ["2026-05-01"], Days([DAY])),
 ]

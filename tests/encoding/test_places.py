@@ -115,6 +115,7 @@ def _topic(monkeypatch):
     monkeypatch.setattr(topics, "_retained_topics", {})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("place", PLACES)
 @settings(derandomize=True, max_examples=25, deadline=None, database=None, suppress_health_check=[*HealthCheck])
 @given(value=VALUES)

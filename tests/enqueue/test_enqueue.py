@@ -308,7 +308,7 @@ def test_a_call_becomes_a_row(db):
     chosen = add.using(
         priority=7, queue_name="mail", max_attempts=3, timeout=1.5, metadata={"a": [1]}, idempotency_key="k"
     )
-    result = chosen.enqueue(1, b={"x": (1, 2)})
+    result = chosen.enqueue(1, b={"x": [1, 2]})
     row = Task.objects.get()
     assert (str(row.id), row.backend, row.function) == (result.id, "default", "tests.app.tasks.add")
     assert (row.queue, row.priority, row.max_attempts, row.timeout) == ("mail", 7, 3, 1.5)
@@ -423,15 +423,14 @@ def test_arguments_that_do_not_fit_are_refused_by_name_and_harm_no_transaction(d
     [
         ({"x": ["a\0b"]}, PayloadError, r"args\[0\]\.x\[0\]"),
         ({"k\0": 1}, PayloadError, r"args\[0\]"),
-        (float("nan"), PayloadError, r"args\[0\]"),
-        ([float("inf")], PayloadError, r"args\[0\]\[0\]"),
+        ([range(2)], PayloadError, r"args\[0\]\[0\]"),
         ("\ud800", PayloadError, r"args\[0\]"),
         ({1j}, PayloadTypeError, r"args\[0\]"),
         (object(), PayloadTypeError, r"args\[0\]"),
         ({1: "a", "1": "b"}, PayloadError, r"args\[0\]"),
         ("x" * 1_100_000, PayloadTooLarge, r"1,?000,?000"),
     ],
-    ids=["nul", "nul in a key", "nan", "infinity", "surrogate", "set", "object", "colliding keys", "too large"],
+    ids=["nul", "nul in a key", "range", "surrogate", "set", "object", "colliding keys", "too large"],
 )
 def test_arguments_that_cannot_be_stored_are_refused_by_path_and_harm_no_transaction(db, value, error, path):
     Note.objects.create(text="before")

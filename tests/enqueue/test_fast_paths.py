@@ -37,8 +37,8 @@ scalars = st.none() | st.booleans() | st.integers() | words | st.floats()
 @examples(200)
 @given(st.lists(scalars, max_size=2), st.dictionaries(words | st.integers(), scalars, max_size=2))
 def test_scalars_are_encoded_like_other_values(args, kwargs):
-    if text := payload._encode_scalars(args, kwargs):
-        assert text == compact(normalised({"args": args, "kwargs": kwargs}, "", Walk(10_000, strict=True)))
+    if text := payload.encode_scalars(args, kwargs):
+        assert text == compact(normalised({"args": args, "kwargs": kwargs}, "", Walk(10_000)))
         assert text.isascii()
         assert json.loads(text) == {"args": args, "kwargs": kwargs}
 

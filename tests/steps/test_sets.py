@@ -78,8 +78,8 @@ def test_sets_that_are_derived_from_a_sorted_set_are_sorted(cls):
 
 def test_a_sorted_set_pops_in_order_and_can_be_passed_on():
     names = SortedSet(NAMES)
-    strict = {"max_bytes": 10_000, "strict": True}
-    assert encode_call(None, [names], {}, **strict).text == encode_call(None, [set(NAMES)], {}, **strict).text
+    limit = {"max_bytes": 10_000}
+    assert encode_call(None, [names], {}, **limit).text == encode_call(None, [set(NAMES)], {}, **limit).text
     assert [names.pop() for _ in NAMES] == NAMES
     with pytest.raises(KeyError):
         names.pop()

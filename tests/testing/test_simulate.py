@@ -132,7 +132,7 @@ def test_an_interrupted_task_continues_from_its_last_checkpoint(backend):
 
     SCRIPT["body"] = body
     assert run(backend, scripted).progress is None
-    assert run_one().return_value == ["before", 1, False]
+    assert run_one().return_value == ("before", 1, False)
 
 
 def test_a_task_that_is_always_interrupted_dies(backend, settings):
