@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
+from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.utils import timezone, translation
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import import_string
+
+from django_dhara import locales
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask
+    from django_dhara.conf import Options
     from django_dhara.run.context import Context
 
 __all__ = ["Hook", "Locale"]
@@ -22,8 +28,8 @@ __all__ = ["Hook", "Locale"]
 class Hook:
     """The base class for hooks. Add the dotted path of your subclass to `HOOKS`. All threads share one instance."""
 
-    #: The name of an entry of `metadata()`, such as "tenant". Each of its values has its own idempotency keys and
-    #: unique tasks, and followers inherit the entry.
+    #: The name of an entry of `metadata()`, such as "tenant". Each of its values has its own idempotency keys,
+    #: unique tasks and names of schedules, and followers inherit the entry.
     key_scope: str | None = None
 
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
@@ -38,29 +44,92 @@ class Hook:
         """Return a context manager that wraps a run. Any exception that it raises counts as raised by the task."""
         return nullcontext()
 
-    @asynccontextmanager
-    async def around_async_run(self, context: Context) -> AsyncIterator[None]:
+    def around_async_run(self, context: Context) -> AbstractAsyncContextManager[object]:
         """Like `around_run`, but for `async def` functions.
 
         This runs on the event loop, so override it if `around_run` queries the database.
         """
-        with self.around_run(context):
-            yield
+        return _on_event_loop(self.around_run(context))
 
 
-class Locale(Hook):
+@asynccontextmanager
+async def _on_event_loop(manager: AbstractContextManager[object]) -> AsyncIterator[None]:
+    with manager:
+        yield
+
+
+@asynccontextmanager
+async def on_sync_thread(manager: AbstractContextManager[object]) -> AsyncIterator[None]:
+    """Enter and leave a context manager on the thread that runs a coroutine's queries."""
+    stack = ExitStack()
+    try:
+        await sync_to_async(stack.enter_context)(manager)
+        yield
+    finally:
+        await sync_to_async(stack.close)()
+
+
+class CallerLocale(Hook):
     """Runs each task in the language and the time zone that were active when it was enqueued."""
 
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
-        zone = getattr(timezone.get_current_timezone(), "key", None)  # a fixed-offset time zone has no key
-        return {"language": translation.get_language(), "time_zone": zone}
+        return {locales.KEY: locale} if (locale := locales.describe()) else {}
 
-    @contextmanager
-    def around_run(self, context: Context) -> Iterator[None]:
-        metadata = context.metadata
-        language = metadata.get("language", translation.get_language())
-        with translation.override(language), timezone.override(metadata.get("time_zone")):
-            yield
+    def around_run(self, context: Context) -> AbstractContextManager[object]:
+        return locales.override(context.metadata.get(locales.KEY, {}))
+
+
+class Locale(Hook):
+    """Lets the entries "language" and "time_zone" of a task's metadata replace the language and zone of its caller."""
+
+    def around_run(self, context: Context) -> AbstractContextManager[object]:
+        metadata = context.metadata  # in rows of table formats 1 to 6, those entries are the caller's
+        return locales.override(metadata.get(locales.KEY, {}) | metadata)
+
+
+CALLER_LOCALE = f"{__name__}.CallerLocale"
+TENANTS, MULTITENANT = TENANT_HOOKS = "django_dhara.contrib.tenants.Tenant", "django_dhara.contrib.multitenant.Tenant"
+
+
+def active(options: Options) -> tuple[str, ...]:
+    """Return the paths of a backend's hooks, outermost first: Dhara's own, and then those in `HOOKS`.
+
+    Raises:
+        ImproperlyConfigured: a path in `HOOKS` does not name a hook.
+    """
+    paths, tenant_hooks = (CALLER_LOCALE, *options.hooks), library_hooks()
+    return paths if not tenant_hooks or any(load(path).key_scope for path in paths) else (*tenant_hooks, *paths)
+
+
+def for_run(options: Options, metadata: str | None) -> list[Hook]:
+    """Return the hooks that wrap the run of a task with this metadata (JSON text). Most runs need none."""
+    return [load(path) for path in active(options) if path != CALLER_LOCALE or locales.KEY in (metadata or "")]
+
+
+def library_hooks() -> tuple[str, ...]:
+    """Return the paths of the hooks for the tenant libraries that the project uses.
+
+    A project's apps and models import these modules, so all of its processes agree.
+    """
+    paths = (TENANTS,) if "django_tenants" in sys.modules and _has_tenant_backend() else ()
+    return (*paths, MULTITENANT) if "django_multitenant.mixins" in sys.modules else paths
+
+
+@cache
+def _has_tenant_backend() -> bool:
+    return hasattr(connections[getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)], "set_schema_to_public")
+
+
+def forget_tenants() -> None:
+    """Leave any tenant that an earlier run has selected on this thread, whichever hooks the project has."""
+    paths = library_hooks()
+    if TENANTS in paths:
+        public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+        for connection in connections.all(initialized_only=True):
+            if getattr(connection, "schema_name", public) != public:
+                cast("Any", connection).set_schema_to_public()
+    if MULTITENANT in paths:
+        sys.modules["django_multitenant.utils"].unset_current_tenant()
 
 
 @cache
@@ -81,8 +150,18 @@ def load(path: str) -> Hook:
     return hook_class()
 
 
-#: While an event is replayed, the metadata that each hook gave its publisher, by the hook's path.
-replayed_metadata: ContextVar[Mapping[str, Any]] = ContextVar("dhara_replayed_metadata")
+#: While earlier work is repeated, the metadata that replaces that of some hooks, by their paths.
+_replayed_metadata: ContextVar[Mapping[str, Any]] = ContextVar("dhara_replayed_metadata")
+
+
+@contextmanager
+def replaying(metadata: Mapping[str, Any]) -> Iterator[None]:
+    """Give new tasks this metadata instead of calling the hooks at these paths. The caller's locale is not used."""
+    token = _replayed_metadata.set({CALLER_LOCALE: None, **metadata})
+    try:
+        yield
+    finally:
+        _replayed_metadata.reset(token)
 
 
 def collect_metadata(
@@ -94,7 +173,7 @@ def collect_metadata(
         on_missing_scope: called with the path of a hook that has returned entries, if the result lacks its `key_scope`.
     """
     merged: dict[str, Any] = {}
-    replayed, contributors = replayed_metadata.get({}), []
+    replayed, contributors = _replayed_metadata.get({}), []
     for path in paths:
         hook_metadata: object = replayed[path] if path in replayed else load(path).metadata(task)
         if not isinstance(hook_metadata, Mapping | None):

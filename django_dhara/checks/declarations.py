@@ -13,9 +13,10 @@ from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
-from django_dhara import commands, conf, events, lifecycle, limits, schedules
+from django_dhara import commands, conf, events, hooks, lifecycle, limits, schedules
 from django_dhara.backend import QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
@@ -62,6 +63,7 @@ def check_declared() -> Iterator[CheckMessage]:
     yield from _check_followers()
     yield from _check_follower_options()
     yield from _check_loops()
+    yield from _check_async_tenants()
     for topic in events.topics.names() if "django_dhara.events.topics" in sys.modules else ():
         yield from _check_subscriber_arguments(topic, events.topics.subscribers(topic))
 
@@ -76,6 +78,16 @@ def _check_commands() -> Iterator[tuple[str, CheckMessage]]:
             reason = error if isinstance(error, ArgumentsError) else f"{type(error).__name__}: {error}"
             hint = "Check the name and arguments passed to command(). The command's app must be in INSTALLED_APPS."
             yield name, Error(f"The task {name!r} cannot run: {reason}", hint=hint, id="dhara.E017")
+
+
+def _check_async_tenants() -> Iterator[CheckMessage]:
+    has_multitenant = hooks.MULTITENANT in hooks.library_hooks()
+    if has_multitenant and registry.async_paths and not getattr(settings, "TENANT_USE_ASGIREF", False):
+        yield Error(
+            f"Async tasks such as {min(registry.async_paths)} would get each other's tenants from django-multitenant.",
+            hint="Set TENANT_USE_ASGIREF = True.",
+            id="dhara.E004",
+        )
 
 
 def _scheduled_tasks() -> list[Task]:

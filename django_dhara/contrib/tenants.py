@@ -1,17 +1,16 @@
-"""A hook for django-tenants. Add "django_dhara.contrib.tenants.Tenant" to `HOOKS`."""
+"""A hook for django-tenants. It is loaded by itself; see `hooks.active()`."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from asgiref.sync import sync_to_async
 from django.db import connections
 from django_tenants import utils
 
 from django_dhara.errors import Discard
-from django_dhara.hooks import Hook
+from django_dhara.hooks import Hook, on_sync_thread
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask
@@ -51,12 +50,5 @@ class Tenant(Hook):
             with utils.tenant_context(tenant):
                 yield
 
-    @asynccontextmanager
-    async def around_async_run(self, context: Context) -> AsyncIterator[None]:
-        """Select the schema on the thread that runs the function's queries. Each thread has its own connection."""
-        stack = ExitStack()
-        try:
-            await sync_to_async(stack.enter_context)(self.around_run(context))
-            yield
-        finally:
-            await sync_to_async(stack.close)()
+    def around_async_run(self, context: Context) -> AbstractAsyncContextManager[None]:
+        return on_sync_thread(self.around_run(context))  # each thread has its own connection

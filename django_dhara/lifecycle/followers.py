@@ -35,7 +35,7 @@ _NEW_ID = """encode(set_bit(set_bit(overlay(
     ), 52, 1), 53, 1), 'hex')::uuid"""
 
 #: The follower's columns that are computed separately for each ended task. `inherits` names the entries of the
-#: metadata that form the scope.
+#: metadata that hold the scope and the locale.
 _PER_ENDED_TASK = {
     "id": _NEW_ID,
     "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
@@ -121,14 +121,14 @@ def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, 
 
 def _inherited_names(options: Options) -> str | None:
     with suppress(ImproperlyConfigured):  # a check and each run report a broken hook; tasks must still be able to end
-        return json.dumps(names) if (names := scopes.entry_names(options)) else None
+        return json.dumps(scopes.inherited_names(options))
     return None
 
 
 def follower_row(follower: Task, ended: UUID | None = None, metadata: str | None = None) -> Row:
     """Build the row of an `@on` task (a follower) that is triggered by the task `ended`, which has `metadata`."""
     task, options = without_options(follower, ignored_options(follower)), any_backend_of(follower).settings
-    if metadata and (inherited := scopes.scope_entries(metadata, options)):
+    if metadata and (inherited := scopes.inherited_entries(metadata, options)):
         task = copy_task(task, metadata={**inherited, **(getattr(task, "metadata", None) or {})})
     text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
     return RowBuilder(task, options, has_caller=False).build(Encoded([], {}, text))

@@ -127,7 +127,8 @@ def _build_row(locked: LockedTask, changes: Mapping[str, Any], *, is_input: bool
         if is_required and values.get(parameter.name, OMITTED) is OMITTED:
             raise InvalidEdit(_("The task has no value for this parameter. Give it one."), parameter.name)
     backend = get_dhara_backend(alias)
-    task = copy_task(stored.task, backend=alias, metadata=scopes.scope_entries(locked.row.metadata, backend.settings))
+    metadata = scopes.inherited_entries(locked.row.metadata, backend.settings)
+    task = copy_task(stored.task, backend=alias, metadata=metadata)
     call = Call(task, *arrange(stored.task, values, stored.positional_count))
     row = build_row(backend, call, has_caller=False)
     if row.inputs:

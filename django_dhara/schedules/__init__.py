@@ -2,6 +2,7 @@
 
     operations.py   `set()`, `get()`, `remove()`, `pause()`, `resume()` and `run_now()`
     define.py       stores schedules that are declared in code, set at run time or created in the admin
+    contexts.py     keeps the tenant and the locale of the code that sets a schedule, and scopes its name
     owners.py       distinguishes the schedules of the HTTP API, of `schedules.set()` and of other queues
     renames.py      prevents duplicate schedules when a function is renamed
     zone_change.py  moves the next slots after a change of `TIME_ZONE`

@@ -17,7 +17,7 @@ from django.db import transaction
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.errors import ScheduleError, ShardError
-from django_dhara.schedules import owners
+from django_dhara.schedules import contexts, owners
 from django_dhara.schedules.define import build_definition, define, is_declared
 from django_dhara.tasks import Call, registry, routing, shards
 from django_dhara.tasks.backends import Backend, backend_of, get_dhara_backend, wake_at_commit
@@ -34,11 +34,13 @@ __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"
 def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - called as `schedules.set`
     """Create a schedule, or update the one with this name. This does not start a task.
 
+    The schedule's tasks get the caller's tenant, language and time zone, and the metadata of its other hooks.
+
     A schedule whose times stay the same keeps its next slot. Otherwise it continues with the next future slot. If the
     cron expression is a commonly misunderstood one, a warning is logged to explain what it really means.
 
     Args:
-        name: a name of up to 255 characters that is unique within the backend.
+        name: a name of up to 255 characters that is unique within the backend and the caller's tenant.
         when: the result of `cron()` or `every()`, a cron expression, a number of seconds or a timedelta.
         call: the call to enqueue, created with `task.bind(...)`.
 
@@ -54,8 +56,9 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     backend: Backend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+    context = contexts.of_caller(call.task, backend.settings)
     with transaction.atomic(using=backend.settings.database):
-        define(sql.on(backend.settings.database), backend.alias, [definition])
+        define(sql.on(backend.settings.database), backend.alias, [contexts.adopt(backend, definition, context)])
     for warning in when.warnings():
         # Log this instead of calling warnings.warn(). The expression often comes from a customer, and a warnings filter
         # could turn the warning into an exception.
@@ -73,9 +76,9 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
     from django_dhara.models import Schedule
 
     def look(alias: str) -> Schedule | None:
-        database = get_dhara_backend(alias).settings.database
-        with sql.explain_setup_errors(database):
-            return Schedule.objects.using(database).filter(backend=alias, name=name).first()
+        rows = contexts.find(get_dhara_backend(alias), name)
+        with sql.explain_setup_errors(rows.db):
+            return rows.first()
 
     if schedule := shards.search(_backends_with(name, backend), look, shards.database_of):
         return schedule
@@ -161,8 +164,6 @@ def _backends_with(name: str, alias: str) -> Sequence[str]:
 
 def _get_schedule_id(name: str, backend: Backend) -> int:
     """Return the schedule's id, or 0 if it does not exist. No row has the id 0."""
-    from django_dhara.models import Schedule
-
-    rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
+    rows = contexts.find(backend, name)
     with sql.explain_setup_errors(rows.db):
         return rows.values_list("id", flat=True).first() or 0

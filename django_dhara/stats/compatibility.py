@@ -272,8 +272,8 @@ class _Comparison:
     def _find_missing_rows(self) -> Iterator[tuple[tuple[str, ...], str]]:
         for (model, database), calls in self._rows.items():
             label = model._meta.label  # noqa: SLF001
-            if set(self._options.hooks) - {"django_dhara.hooks.Locale"}:
-                self._note(f"did not look up the rows of {label}, because HOOKS may select a tenant for each task")
+            if hooks.library_hooks() or set(self._options.hooks) - {"django_dhara.hooks.Locale"}:
+                self._note(f"did not look up the rows of {label}, because a hook may select a tenant for each task")
                 continue
             try:
                 existing = _existing_keys(model, database, list(calls))

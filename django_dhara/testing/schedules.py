@@ -160,7 +160,8 @@ def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask 
     if target is None:
         return list(schedules)
     if isinstance(target, str):
-        return [schedule for schedule in schedules if schedule.name == target]
+        named = [schedule for schedule in schedules if schedule.name == target]
+        return named or [schedule for schedule in schedules if schedule.given_name == target]
     return [schedule for schedule in schedules if schedule.function == target.module_path]
 
 

@@ -18,7 +18,7 @@ from django_dhara.database.times import to_utc
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.results import TaskResult, read_results, to_django_datetime
 from django_dhara.run import announcements
-from django_dhara.schedules import define, tick
+from django_dhara.schedules import contexts, define, tick
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
 from django_dhara.tasks.recurrence import Recurrence
@@ -36,6 +36,8 @@ class FireableSchedule(Protocol):
     """The interface to a schedule that a test can fire."""
 
     name: str
+    #: The name without its scope, such as a tenant.
+    given_name: str
     function: str
     recurrence: Recurrence
     #: The task's arguments, in the form {"args": [...], "kwargs": {...}}.
@@ -72,7 +74,7 @@ class DatabaseSchedule:
     def __init__(self, backend: DharaBackend, row: Any) -> None:
         self._backend, self._row, self._database = backend, row, backend.settings.database
         self.name, self.function, self.arguments = row.name, row.function, row.payload
-        self.recurrence = define.load_recurrence(row)
+        self.given_name, self.recurrence = contexts.given_name(row), define.load_recurrence(row)
 
     def next_slot(self) -> datetime | None:
         slot = self._row.next_slot
@@ -118,7 +120,7 @@ class MemorySchedule:
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
         self._backend, self._definition = backend, definition
-        self.name, self.function = definition.name, definition.function
+        self.name, self.given_name, self.function = definition.name, definition.name, definition.function
         self.recurrence, self.arguments = define.load_recurrence(definition), json.loads(definition.payload)
         self._moment = self._last_fired_slot() or to_utc(timezone.now())
 

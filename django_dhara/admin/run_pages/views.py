@@ -17,7 +17,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_http_methods
 
-from django_dhara import enqueue_many
+from django_dhara import enqueue_many, hooks
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.starts import is_permitted, may_start
 from django_dhara.access.stored_call import StoredCall
@@ -137,7 +137,8 @@ class RunAdmin(ReadOnlyAdmin):
             "copying": [*describe_copying(row.database, [row.pk])],
             "correct": row.state in REVIVABLE and self.object_url(row.pk, "correct"),
         }
-        return self._handle_run_form(request, task, context, row, stored)
+        with hooks.replaying(dict.fromkeys(hooks.TENANT_HOOKS)):  # the tenant and the locale are the original's
+            return self._handle_run_form(request, task, context, row, stored)
 
     def _handle_run_form(
         self,

@@ -132,7 +132,7 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
     database = backend.settings.database
     with transaction.atomic(using=database):
         if form.row:
-            _rename(form, database)
+            _rename(form, definition.name, database)
         elif Schedule.objects.using(database).filter(backend=backend.alias, name=definition.name).exists():
             raise Conflict("name", duplicate_name_message())
         try:
@@ -153,7 +153,7 @@ def _changed_fields(form: ScheduleForm) -> list[str]:
     return [name for name in (*form.changed_data, *arguments) if name != "arguments_of"]
 
 
-def _rename(form: ScheduleForm, database: str) -> None:
+def _rename(form: ScheduleForm, name: str, database: str) -> None:
     """Lock the schedule's row and update its name.
 
     The name must be updated before `define()` is called, because `define()` looks up the schedule by name. The next run
@@ -167,7 +167,6 @@ def _rename(form: ScheduleForm, database: str) -> None:
             "Please reopen the schedule and try again."
         )
         raise Conflict(None, message)
-    name = form.cleaned_data["name"]
     if row.name != name:
         try:
             with transaction.atomic(using=database):

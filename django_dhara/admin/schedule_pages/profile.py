@@ -25,7 +25,7 @@ from django_dhara.admin.text import (
 )
 from django_dhara.humanize import format_duration, format_short_time
 from django_dhara.models import Schedule, Slot
-from django_dhara.schedules.define import decode_task_options
+from django_dhara.schedules.define import CONTEXT, decode_task_options
 
 #: The maximum displayed length of the arguments, in characters.
 MAX_ARGUMENTS_LENGTH = 20_000
@@ -93,7 +93,10 @@ def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     yield _("Missed runs to catch up on"), row.makes_up
     if row.jitter_seconds:
         yield _("Jitter"), _("up to %s") % format_duration(row.jitter_seconds)
-    for option, value in decode_task_options(row.options).items():
+    options = decode_task_options(row.options)
+    if context := row.options.get(CONTEXT):
+        options["metadata"] = context | (options.get("metadata") or {})
+    for option, value in options.items():
         yield _option_label(option), format_duration(value) if option in ("expires", "keep") else visible(value)
     yield _("Source"), row.get_source_display()
     yield _("Created"), relative_time_html(row.created_at, row.now)

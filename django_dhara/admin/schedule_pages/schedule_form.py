@@ -29,6 +29,7 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.models import Schedule
+from django_dhara.schedules import contexts
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.recurrence import MISSED, Recurrence, cron, every, get_time_zone
@@ -247,7 +248,14 @@ class ScheduleForm(TaskOptionsForm):
             with self._report_errors_on(None):
                 max_bytes = self.backend.settings.max_payload_bytes
                 name = self.cleaned_data["name"]
-                self.definition = build_definition(name, "ADMIN", self.when, call, max_bytes=max_bytes)
+                definition = build_definition(name, "ADMIN", self.when, call, max_bytes=max_bytes)
+                self.definition = contexts.add(definition, self._context())
+
+    def _context(self) -> dict[str, Any]:
+        """A schedule keeps its tenant and its locale, whoever edits it."""
+        if self.row:
+            return contexts.of_schedule(self.row.options)
+        return contexts.of_caller(self.task, self.backend.settings)
 
     def _changes_arguments(self) -> bool:
         arguments: Any = self.arguments
@@ -266,6 +274,7 @@ class ScheduleForm(TaskOptionsForm):
                 check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
         if name and self.task and "name" not in self.errors:
             schedules = Schedule.objects.using(self.backend.settings.database).filter(backend=self.backend.alias)
+            name = contexts.add_to_name(name, self._context()) if self.row else contexts.stored_name(self.backend, name)
             if schedules.filter(name=name).exclude(pk=self.row and self.row.pk).exists():
                 self.add_error("name", duplicate_name_message())
 
@@ -335,7 +344,7 @@ def _time_zone_names() -> list[str]:
 def _initial_data(row: Any) -> dict[str, Any]:
     task = registry.try_resolve(row.function)
     return {
-        "name": row.name,
+        "name": contexts.given_name(row),
         "function": task.module_path if task else row.function,
         "cron": row.cron,
         "time_zone": row.time_zone,

@@ -238,15 +238,6 @@ def _check_tenants() -> Iterator[CheckMessage]:
         )
     if "tenant_schemas_celery" not in sys.modules and find_spec("tenant_schemas_celery") is None:
         return
-    if names := sorted(name for name, task in _state.declared.tasks.items() if not hasattr(task, "tenant_databases")):
-        yield Warning(
-            f"These tasks run in the public schema, regardless of which tenant calls them: {', '.join(names)}.",
-            hint=(
-                f"{_STAND_IN_HINT}, and create the tenant-schemas-celery CeleryApp before any task is imported. "
-                "Any class passed as base= must inherit from TenantTask."
-            ),
-            id="dhara.W115",
-        )
     for app, name, entry in _loading.beat_entries():
         is_per_tenant = "TenantAware" in str(app.conf.beat_scheduler)
         if is_per_tenant or (isinstance(entry, Mapping) and "tenant_schemas" in entry):

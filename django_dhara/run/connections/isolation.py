@@ -2,7 +2,7 @@
 
 Django's own `close_old_connections()` does not undo an open transaction, disabled autocommit or a `SET search_path`,
 and does not notice a dead socket. Language, time zone and context variables need no reset, because each run has a
-context of its own (see `threads/executors.py`). Only the decimal context has to be reset.
+context of its own (see `threads/executors.py`). Only the decimal context and the tenant have to be reset.
 
 Functions also use *helper threads*, such as those of `asyncio.to_thread()`, on which the worker runs no code between
 two runs. Their connections are checked when another run begins to use them, and closed when their thread ends.
@@ -32,6 +32,7 @@ from django.db.backends.signals import connection_created
 from django.urls import get_script_prefix, set_script_prefix
 from psycopg import Connection as PsycopgConnection
 
+from django_dhara import hooks
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, failover, spare_connections
 from django_dhara.database.connection_state import Condition, Purpose, state_of
@@ -254,6 +255,7 @@ def leave_event_loop(function: str) -> bool:
 
 def before_run() -> None:
     """Drop this thread's connections that broke while idle, so that the function's first query does not fail."""
+    hooks.forget_tenants()
     if _watching and not _thread_state.connected:
         return
     for connection in connections.all(initialized_only=True):
@@ -293,6 +295,7 @@ def after_run(function: str, *, reuse: bool = False) -> Sequence[str]:
 
 def release_all(function: str, *, reuse: bool) -> Sequence[str]:
     """Like `after_run`, but also release persistent connections, because this thread may stay idle for a long time."""
+    hooks.forget_tenants()
     databases = []
     for connection in connections.all(initialized_only=True):
         if _release(connection, function, reuse=reuse):
