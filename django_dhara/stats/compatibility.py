@@ -26,6 +26,7 @@ from django.db import Error, InterfaceError, connections
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.errors import QueryCanceled
 
+from django_dhara import hooks
 from django_dhara.access.redaction import is_redacting
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, signature

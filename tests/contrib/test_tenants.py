@@ -158,3 +158,65 @@ def test_each_tenant_has_its_own_keys_and_followers(shop):
     lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
     worker.stop()
     assert lines == [f"{schema} {[(schema, 'follower', 2), (schema, 'plain', 2)]}" for schema in SCHEMAS]
+
+
+SELECTING = """
+from django_dhara.hooks import Hook
+
+class Region(Hook):
+    key_scope = "region"
+
+def note_and_select():
+    note("public", "selects")
+    connection.set_schema("acme")
+
+@task
+def selects(caller):
+    note_and_select()
+
+@task
+async def aselects(caller):
+    await sync_to_async(note_and_select)()
+"""
+
+
+@pytest.mark.parametrize("hooks", [[], ["shop.tasks.Region"]])
+def test_a_tenant_that_a_function_selects_ends_with_its_run(shop, hooks):
+    settings = SETTINGS.replace("BACKOFF", f"HOOKS={hooks}, ASYNC_CONCURRENCY=1, BACKOFF")
+    shop.release("new", settings, TASKS + SELECTING, models=MODELS)
+    calls = "for _ in range(5): tasks.selects.enqueue(''), tasks.aselects.enqueue('')"
+    shop.python("new", ENQUEUE.partition(f"for schema in {SCHEMAS} * 5")[0] + calls).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker", "--concurrency", "1")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == ["acme []", "globex []", "public [('public', 'selects', 10)]"]
+
+
+SCHEDULES = """
+from django_dhara import schedules
+from django_dhara.models import Schedule, Task
+from django_dhara.testing import fire_all
+keyed = tasks.plain.using(idempotency_key="may")
+first = keyed.enqueue("public", "keyed")
+schedules.set("statement", "0 3 * * *", tasks.plain.bind("nobody"))
+Task.objects.update(metadata=None), Schedule.objects.update(options={})  # as in table format 6, without a hook
+for schema in "acme", "globex":
+    with schema_context(schema):
+        assert keyed.enqueue("public", "keyed").id == first.id
+        schedules.set("statement", "0 3 * * *", tasks.plain.bind(schema))
+        schedules.run_now("statement")
+assert len(fire_all(until=timedelta(days=1))) == 2
+"""
+
+
+def test_schedules_keep_their_tenant_and_older_keys_and_names_still_count(shop):
+    shop.release("new", SETTINGS, TASKS, models=MODELS)
+    shop.python("new", ENQUEUE.partition(f"for schema in {SCHEMAS} * 5")[0] + SCHEDULES).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == [
+        "acme [('acme', 'plain', 2)]",
+        "globex [('globex', 'plain', 2)]",
+        "public [('public', 'keyed', 1)]",
+    ]
