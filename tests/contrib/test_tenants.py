@@ -14,7 +14,7 @@ INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes",
 TENANT_APPS, TENANT_MODEL, TENANT_DOMAIN_MODEL = ["django.contrib.contenttypes"], "shop.Tenant", "shop.Domain"
 DATABASES["default"] |= dict(ENGINE="django_tenants.postgresql_backend", CONN_MAX_AGE=60)
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-TASKS["default"]["OPTIONS"] = dict(HOOKS=["django_dhara.contrib.tenants.Tenant"], BACKOFF_BASE_SECONDS=0.05)
+TASKS["default"]["OPTIONS"] = dict(BACKOFF_BASE_SECONDS=0.05)
 """
 MODELS = """
 from django_tenants.models import DomainMixin, TenantMixin
@@ -114,7 +114,9 @@ async def meets(caller):
 
 @pytest.mark.parametrize("limits_calls", [False, True])
 def test_coroutines_of_different_tenants_take_turns_on_one_connection(shop, limits_calls):
-    settings = SETTINGS.replace("HOOKS=", "ASYNC_CONNECTIONS=1, HOOKS=") + f"TENANT_LIMIT_SET_CALLS = {limits_calls}\n"
+    settings = (
+        SETTINGS.replace("BACKOFF", "ASYNC_CONNECTIONS=1, BACKOFF") + f"TENANT_LIMIT_SET_CALLS = {limits_calls}\n"
+    )
     shop.release("new", settings, TASKS + MEETING, models=MODELS)
     enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "[tasks.meets]")
     shop.python("new", enqueue).output()
@@ -150,8 +152,9 @@ def follower(result):
 """
 
 
-def test_each_tenant_has_its_own_keys_and_followers(shop):
-    shop.release("new", SETTINGS, TASKS + FOLLOWER, models=MODELS)
+@pytest.mark.parametrize("hooks", [[], ["django_dhara.contrib.tenants.Tenant", "django_dhara.hooks.Locale"]])
+def test_each_tenant_has_its_own_keys_and_followers(shop, hooks):
+    shop.release("new", SETTINGS.replace("BACKOFF", f"HOOKS={hooks}, BACKOFF"), TASKS + FOLLOWER, models=MODELS)
     enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "tasks.keyed, tasks.unique")
     shop.python("new", enqueue).output()
     worker = shop.start("new", "python", "manage.py", "dhara_worker")

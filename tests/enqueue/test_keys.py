@@ -14,7 +14,7 @@ from django_dhara.events import topics
 from django_dhara.models import Task
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
-from tests.app.tenancy import Tenant, current, tasks_with_hook, tenant
+from tests.app.tenancy import HOOK, Tenant, current, tasks_with_hook, tenant
 from tests.enqueue.slots import start_slot
 from tests.support.api import Api, a_secret, problem
 
@@ -80,6 +80,31 @@ def test_a_key_without_a_scope_counts_only_for_its_tenant(function, owner):
     ids = {name: {enqueue_as(name, function).id for _ in range(2)} for name in ("globex", "acme", None)}
     assert ids[owner] == {old.id}
     assert len(set.union(*ids.values())) == sum(map(len, ids.values())) == 3
+
+
+def use_as_library(monkeypatch):
+    monkeypatch.setattr(hooks, "TENANT_HOOKS", (HOOK,))
+    monkeypatch.setattr(hooks, "library_hooks", lambda: (HOOK,))
+
+
+@either_kind
+def test_a_key_from_before_the_hook_of_a_library_counts_for_all_tenants(function, monkeypatch):
+    old = function.enqueue(0)
+    use_as_library(monkeypatch)
+    assert {enqueue_as(name, function, 0).id for name in ("acme", "globex", None)} == {old.id}
+    newer = reindex if function is reindex else export.using(idempotency_key="june")
+    assert len({enqueue_as(name, newer, 1).id for name in (None, "acme", "globex")}) == 3
+
+
+def test_the_task_of_a_schedule_without_a_tenant_does_not_count_for_tenants(monkeypatch):
+    start_slot(reindex.bind())
+    use_as_library(monkeypatch)
+    assert [enqueue_as(name, reindex).duplicate for name in ("acme", None)] == [False, True]
+
+
+def test_a_hook_with_a_scope_replaces_that_of_a_library(scoped, monkeypatch):
+    monkeypatch.setattr(hooks, "library_hooks", lambda: (f"{__name__}.Misdeclared",))
+    assert not enqueue_as("acme", keyed).duplicate
 
 
 @either_backend

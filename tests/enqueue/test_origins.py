@@ -9,6 +9,7 @@ import json
 import re
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from inspect import signature
@@ -22,6 +23,7 @@ from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.test import Client, override_settings
 from django.urls import reverse
+from django.utils import timezone
 
 import django_dhara
 from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
@@ -85,6 +87,8 @@ class Option:
     settings: dict = field(default_factory=dict)
     #: How many times the origin creates a task.
     calls: int = 1
+    #: Returns the context manager in which it does so.
+    context: Callable = nullcontext
 
 
 def newest(check):
@@ -144,6 +148,10 @@ OPTIONS = {
     "ROUTES priority": Option(SHARED["priority"][1], settings={"ROUTES": {"*.subject": {"priority": 7}}}),
     "HOOKS metadata": Option(
         newest(lambda row: (row.metadata or {}).get("tenant") == 7), settings={"HOOKS": [f"{__name__}.Tenant"]}
+    ),
+    "HOOKS metadata, of the locale": Option(
+        newest(lambda row: (row.metadata or {}).get("dhara.locale") == {"time_zone": "Pacific/Auckland"}),
+        context=lambda: timezone.override("Pacific/Auckland"),
     ),
     **dict.fromkeys(
         ("HOOKS key_scope", "HOOKS scope_of"),
@@ -414,7 +422,8 @@ ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time",
 
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
 WITHOUT_HOOKS = {name: has_no_effect for name in OPTIONS if name.startswith("HOOKS")}
-OF_SCHEDULES |= WITHOUT_HOOKS
+# These have their own tests, because `set()` and the later lookup of the name must have the same tenant.
+OF_SCHEDULES |= {"HOOKS key_scope": None, "HOOKS scope_of": None}
 OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {
     "@task unique": warned,
     "HOOKS metadata": has_no_effect,
@@ -426,7 +435,7 @@ EXCEPTIONS = {
     "slot": OF_SCHEDULES,
     "run_now": OF_SCHEDULES,
     "admin": OF_SCHEDULES,
-    "slot in memory": OF_SCHEDULES | {"using backend": None},  # a schedule in code has its function's backend
+    "slot in memory": OF_SCHEDULES | WITHOUT_HOOKS | {"using backend": None},  # in code, the function has the backend
     "follower": OF_FOLLOWERS,
     "follower in memory": OF_FOLLOWERS,
     "copy": {
@@ -505,7 +514,8 @@ def test_an_option_takes_effect_or_the_user_is_told(db, settings, declare, origi
 
     def make():
         for _ in range(option.calls):
-            origin.make(subject, given)
+            with option.context():
+                origin.make(subject, given)
         return rows_of(subject)
 
     EXCEPTIONS.get(origin_name, {}).get(option_name, takes_effect)(make, option)

@@ -16,7 +16,6 @@ from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError
 from django_dhara.events import topics
 from django_dhara.events.topics import Topic, replay
-from django_dhara.hooks import Locale
 from django_dhara.lifecycle import Ending, settle_in_transaction
 from django_dhara.maintenance.pruner import prune_events
 from django_dhara.models import Event, Task
@@ -24,6 +23,7 @@ from django_dhara.states import Completed, State
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.tasks import add, fail
+from tests.app.tenancy import Tenant, tasks_with_hook
 from tests.support.rows import WORKER, a_task, ago
 from tests.support.verbs import rescue, settle
 
@@ -366,25 +366,21 @@ def test_a_replay_skips_events_that_a_subscriber_received_under_an_earlier_name(
     assert Task.objects.get().payload["kwargs"] == {"order_id": 2}
 
 
-@pytest.fixture
-def locale_hook(settings):
-    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"HOOKS": ["django_dhara.hooks.Locale"]}}}
-
-
 @pytest.mark.thorough
-def test_a_replay_has_the_context_of_each_publisher(transactional_db, locale_hook):
-    for number, language in enumerate(["de", "fr", "de"]):
+def test_a_replay_has_the_context_of_each_publisher(transactional_db):
+    for number, language in enumerate(["de", "en-us", "de"]):
         with translation.override(language):
             publish(KEPT, order_id=number)
     with translation.override("it"):
         replay(KEPT, newcomer, since=3600)
         newcomer.enqueue(order_id=3)
-    languages = Task.objects.values_list("payload__kwargs__order_id", "metadata__language")
-    assert dict(languages) == {0: "de", 1: "fr", 2: "de", 3: "it"}
+    languages = Task.objects.values_list("payload__kwargs__order_id", "metadata__dhara.locale__language")
+    assert dict(languages) == {0: "de", 1: None, 2: "de", 3: "it"}
 
 
-def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, locale_hook, monkeypatch, caplog):
-    monkeypatch.setattr(Locale, "metadata", lambda hook, task: {}[task.name])
+def test_a_hook_that_knows_only_real_tasks_does_not_prevent_an_event(db, settings, monkeypatch, caplog):
+    settings.TASKS = tasks_with_hook()
+    monkeypatch.setattr(Tenant, "metadata", lambda hook, task: {}[task.name])
     publish(KEPT, order_id=1)
     assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
     assert "will call it again" in caplog.text

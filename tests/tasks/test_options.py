@@ -76,8 +76,7 @@ def test_the_metadata_of_a_call_wins_and_a_hook_that_raises_fails_the_run(config
     assert [each.errors[0].exception_class_path for each in run_all(raise_errors=False)] == ["builtins.LookupError"]
 
 
-def test_hooks_add_no_caller_metadata_to_scheduled_tasks(configure):
-    configure(HOOKS=["django_dhara.hooks.Locale"])
+def test_a_schedule_in_code_has_no_caller(configure):
     with translation.override("de"):
         fire(task(schedule=every(hours=1))(send))
     assert {*Task.objects.get().metadata} == {"dhara.slot", "dhara.options"}

@@ -14,7 +14,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 PUBLIC = "public"
-#: One user has no hook, because hooks turn off the fastest way to enqueue.
+#: One user has no hook, like a project without tenants.
 HAS_HOOK = os.environ.get("CHAOS_ROLE") != "enqueuer 1"
 
 

@@ -125,17 +125,15 @@ def test_a_worker_lists_the_queues_under_the_names_of_the_settings(app):
     assert (listed(), listed("mail")) == (["celery", "default", "mail"], ["mail"])
 
 
-def test_a_check_reports_tasks_and_beat_entries_that_would_run_without_their_tenant(
-    app, echo, installed, settings, monkeypatch
-):
+def test_a_check_reports_tables_and_beat_entries_that_would_miss_their_tenant(app, installed, settings, monkeypatch):
     installed.add("django_tenants")
     monkeypatch.setitem(sys.modules, "tenant_schemas_celery", SimpleNamespace())
     app.task(name="aware", tenant_databases=None)(lambda: None)
     app.conf.beat_schedule = {"nightly": {"task": "aware", "schedule": 60, "tenant_schemas": ["acme"]}}
     settings.TENANT_APPS = ["django_dhara"]
-    tables, tasks, entry = check_celery()
-    assert {tables.id, tasks.id, entry.id} == {"dhara.W115"}
-    assert ("SHARED_APPS" in tables.hint, tasks.msg.endswith(": echo."), "'nightly'" in entry.msg) == (True,) * 3
+    tables, entry = check_celery()
+    assert {tables.id, entry.id} == {"dhara.W115"}
+    assert ("SHARED_APPS" in tables.hint, "'nightly'" in entry.msg) == (True, True)
 
 
 @pytest.mark.parametrize("go_on", [lambda self: self.replace(self.si(False)), lambda self: self.retry([False])])
