@@ -105,6 +105,7 @@ def test_the_full_name_works_for_its_tenant_and_for_operators():
 @pytest.mark.thorough
 def test_the_admin_keeps_the_context_of_a_schedule(admin_client):
     form = {"name": "bill", "function": bill.module_path, "cron": DAILY, "overlap": "skip", "missed": 1}
+    form |= {"arguments_of": bill.module_path, "jitter": 0, "interval_1": "minutes"}
     with tenant("acme"), translation.override("de"):
         page = admin_client.post("/admin/dhara/schedule/add/", form).url
         assert "name" in admin_client.post("/admin/dhara/schedule/add/", form).context["form"].errors
@@ -121,14 +122,14 @@ def test_the_admin_keeps_the_context_of_a_schedule(admin_client):
 def test_the_api_uses_the_scope_of_the_request_and_keeps_a_context():
     older, api = an_older_schedule(), Api(a_secret())
     body = {"type": bill.module_path, "payload": {}, "cron": DAILY}
-    assert api.put("/schedules/bill", body).json()["name"] == "bill"
+    assert api("PUT", "/schedules/bill", body).json()["name"] == "bill"
     for name in "acme", "globex":
         with tenant(name), translation.override("de"):
-            stored = api.put("/schedules/bill", body).json()["name"]
+            stored = api("PUT", "/schedules/bill", body).json()["name"]
             assert [each["name"] for each in api.get("/schedules").json()["schedules"]] == [stored]
             assert api.get("/schedules/bill").json()["name"] == stored
     assert schedules.get(ACME).pk == older.pk
-    assert api.put(f"/schedules/{quote(ACME)}", body | {"cron": "0 4 * * *"}).status_code == 200
+    assert api("PUT", f"/schedules/{quote(ACME)}", body | {"cron": "0 4 * * *"}).status_code == 200
     with tenant("globex"):
         assert api.post(f"/schedules/{quote(ACME)}/run").status_code == 404
     assert api.post(f"/schedules/{quote(ACME)}/run").status_code < 300
