@@ -87,12 +87,12 @@ def use_as_library(monkeypatch):
     monkeypatch.setattr(hooks, "library_hooks", lambda: (HOOK,))
 
 
-@either_kind
+@pytest.mark.parametrize("function", [keyed, export.using(unique=Unique())], ids=["key", "unique"])
 def test_a_key_from_before_the_hook_of_a_library_counts_for_all_tenants(function, monkeypatch):
     old = function.enqueue(0)
     use_as_library(monkeypatch)
     assert {enqueue_as(name, function, 0).id for name in ("acme", "globex", None)} == {old.id}
-    newer = reindex if function is reindex else export.using(idempotency_key="june")
+    newer = export.using(idempotency_key="june") if function is keyed else function
     assert len({enqueue_as(name, newer, 1).id for name in (None, "acme", "globex")}) == 3
 
 
