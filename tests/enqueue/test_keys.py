@@ -87,7 +87,7 @@ def use_as_library(monkeypatch):
     monkeypatch.setattr(hooks, "library_hooks", lambda: (HOOK,))
 
 
-@pytest.mark.parametrize("function", [keyed, export.using(unique=Unique())], ids=["key", "unique"])
+@pytest.mark.parametrize("function", [keyed, export.using(unique=Unique("number"))], ids=["key", "unique"])
 def test_a_key_from_before_the_hook_of_a_library_counts_for_all_tenants(function, monkeypatch):
     old = function.enqueue(0)
     use_as_library(monkeypatch)

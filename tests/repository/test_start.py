@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: The modules that a site with the admin and one task imports, by package. Add one only if every site needs it.
 AT_START = {
-    "": "apps backend compat durations errors hooks humanize lazy results signals states",
+    "": "apps backend compat durations errors hooks humanize lazy locales results signals states",
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores default_backend options problems project routes shards values",
