@@ -14,7 +14,7 @@ INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes",
 TENANT_APPS, TENANT_MODEL, TENANT_DOMAIN_MODEL = ["django.contrib.contenttypes"], "shop.Tenant", "shop.Domain"
 DATABASES["default"] |= dict(ENGINE="django_tenants.postgresql_backend", CONN_MAX_AGE=60)
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-TASKS["default"]["OPTIONS"] = dict(HOOKS=["django_dhara.contrib.tenants.Tenant"], BACKOFF_BASE_SECONDS=0.05)
+TASKS["default"]["OPTIONS"] = dict(BACKOFF_BASE_SECONDS=0.05)
 """
 MODELS = """
 from django_tenants.models import DomainMixin, TenantMixin
@@ -114,7 +114,9 @@ async def meets(caller):
 
 @pytest.mark.parametrize("limits_calls", [False, True])
 def test_coroutines_of_different_tenants_take_turns_on_one_connection(shop, limits_calls):
-    settings = SETTINGS.replace("HOOKS=", "ASYNC_CONNECTIONS=1, HOOKS=") + f"TENANT_LIMIT_SET_CALLS = {limits_calls}\n"
+    settings = (
+        SETTINGS.replace("BACKOFF", "ASYNC_CONNECTIONS=1, BACKOFF") + f"TENANT_LIMIT_SET_CALLS = {limits_calls}\n"
+    )
     shop.release("new", settings, TASKS + MEETING, models=MODELS)
     enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "[tasks.meets]")
     shop.python("new", enqueue).output()
@@ -150,11 +152,74 @@ def follower(result):
 """
 
 
-def test_each_tenant_has_its_own_keys_and_followers(shop):
-    shop.release("new", SETTINGS, TASKS + FOLLOWER, models=MODELS)
+@pytest.mark.parametrize("hooks", [[], ["django_dhara.contrib.tenants.Tenant", "django_dhara.hooks.Locale"]])
+def test_each_tenant_has_its_own_keys_and_followers(shop, hooks):
+    shop.release("new", SETTINGS.replace("BACKOFF", f"HOOKS={hooks}, BACKOFF"), TASKS + FOLLOWER, models=MODELS)
     enqueue = ENQUEUE.replace("tasks.plain, tasks.atomic, tasks.coroutine, tasks.durable", "tasks.keyed, tasks.unique")
     shop.python("new", enqueue).output()
     worker = shop.start("new", "python", "manage.py", "dhara_worker")
     lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
     worker.stop()
     assert lines == [f"{schema} {[(schema, 'follower', 2), (schema, 'plain', 2)]}" for schema in SCHEMAS]
+
+
+SELECTING = """
+from django_dhara.hooks import Hook
+
+class Region(Hook):
+    key_scope = "region"
+
+def note_and_select():
+    note("public", "selects")
+    connection.set_schema("acme")
+
+@task
+def selects(caller):
+    note_and_select()
+
+@task
+async def aselects(caller):
+    await sync_to_async(note_and_select)()
+"""
+
+
+@pytest.mark.parametrize("hooks", [[], ["shop.tasks.Region"]])
+def test_a_tenant_that_a_function_selects_ends_with_its_run(shop, hooks):
+    settings = SETTINGS.replace("BACKOFF", f"HOOKS={hooks}, ASYNC_CONCURRENCY=1, BACKOFF")
+    shop.release("new", settings, TASKS + SELECTING, models=MODELS)
+    calls = "for _ in range(5): tasks.selects.enqueue(''), tasks.aselects.enqueue('')"
+    shop.python("new", ENQUEUE.partition(f"for schema in {SCHEMAS} * 5")[0] + calls).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker", "--concurrency", "1")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == ["acme []", "globex []", "public [('public', 'selects', 10)]"]
+
+
+SCHEDULES = """
+from django_dhara import schedules
+from django_dhara.models import Schedule, Task
+from django_dhara.testing import fire_all
+keyed = tasks.plain.using(idempotency_key="may")
+first = keyed.enqueue("public", "keyed")
+schedules.set("statement", "0 3 * * *", tasks.plain.bind("nobody"))
+Task.objects.update(metadata=None), Schedule.objects.update(options={})  # as in table format 6, without a hook
+for schema in "acme", "globex":
+    with schema_context(schema):
+        assert keyed.enqueue("public", "keyed").id == first.id
+        schedules.set("statement", "0 3 * * *", tasks.plain.bind(schema))
+        schedules.run_now("statement")
+assert len(fire_all(until=timedelta(days=1))) == 2
+"""
+
+
+def test_schedules_keep_their_tenant_and_older_keys_and_names_still_count(shop):
+    shop.release("new", SETTINGS, TASKS, models=MODELS)
+    shop.python("new", ENQUEUE.partition(f"for schema in {SCHEMAS} * 5")[0] + SCHEDULES).output()
+    worker = shop.start("new", "python", "manage.py", "dhara_worker")
+    lines = shop.python("new", REPORT).output().splitlines()[-4:-1]
+    worker.stop()
+    assert lines == [
+        "acme [('acme', 'plain', 2)]",
+        "globex [('globex', 'plain', 2)]",
+        "public [('public', 'keyed', 1)]",
+    ]
