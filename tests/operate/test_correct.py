@@ -97,7 +97,7 @@ def knows_if_corrected(context, number):
 def test_a_running_task_knows_that_it_was_corrected():
     right, wrong = knows_if_corrected.enqueue(1), knows_if_corrected.enqueue(0)
     run_all(raise_errors=False), revive(wrong, arguments={"number": 1}), run_all(raise_errors=False)
-    assert (right.wait(), wrong.wait()) == ([1, False], [1, True])
+    assert (right.wait(), wrong.wait()) == ((1, False), (1, True))
 
 
 def test_a_correction_and_a_retry_from_a_failure_are_one_change():

@@ -584,8 +584,8 @@ def test_exits_and_interrupts_are_failed_attempts_and_the_worker_goes_on(transac
     assert [result.errors[0].exception_class for result in results[:2]] == [SystemExit, KeyboardInterrupt]
 
 
-@pytest.mark.parametrize(("name", "value"), [("none", None), ("tuple", [1, [2]]), ("nested", {"a": [1.5, True, None]})])
-def test_a_return_value_comes_back_as_json(db, name, value):
+@pytest.mark.parametrize(("name", "value"), [("none", None), ("tuple", (1, (2,))), ("nested", {"a": [1.5, True, None]})])
+def test_a_return_value_comes_back(db, name, value):
     result = give.enqueue(name)
     run_all()
     result.refresh()
@@ -896,7 +896,7 @@ def test_the_results_of_a_bulk_enqueue_are_pickled_as_a_list(db):
 
 def test_arguments_that_json_cannot_hold_are_refused_before_any_sql(db, django_assert_num_queries):
     with django_assert_num_queries(0):
-        for bad in (object(), 1j, float("nan"), "a\0b", "\ud800"):
+        for bad in (object(), 1j, "a\0b", "\ud800"):
             with pytest.raises(PayloadError):
                 add.enqueue(bad)
 

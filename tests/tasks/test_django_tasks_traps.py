@@ -136,7 +136,7 @@ def test_3_texts_that_postgresql_refuses_end_a_run_like_any_other(transactional_
     for result in (failed, nul, nan, *bad):
         result.refresh()
     assert [failed.state, nul.state, nan.state] == [State.DEAD, State.COMPLETED, State.COMPLETED]
-    assert (nul.return_value, nan.return_value) == ("a\ufffdb", None)
+    assert ("a NUL character" in nul.reason, repr(nan.return_value)) == (True, "nan")
     assert [result.state for result in bad] == [State.DEAD] * 2
     for result, told in zip(bad, ("a\ufffdb", "a\\ud800b"), strict=True):
         assert told in result.errors[0].traceback
