@@ -11,6 +11,7 @@ DharaError
 ├── IdempotencyConflict                the same idempotency key with other arguments
 │   └── KeyCanceled                    the idempotency key of a CANCELED task
 ├── IsolationError                     a conflict while enqueuing, at an isolation level above READ COMMITTED
+├── OtherTransaction                   an enqueue that a rollback on another database would not undo
 ├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
 ├── ShardError (ValueError)            calls that belong to no shard, or to different shards
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
@@ -54,6 +55,7 @@ __all__ = [
     "LeaseLost",
     "NoFreeConnection",
     "NotCommitted",
+    "OtherTransaction",
     "PayloadError",
     "PayloadTooLarge",
     "PayloadTypeError",
@@ -140,6 +142,10 @@ class IsolationError(DharaError):
 
     PostgreSQL reports a serialization failure and aborts the transaction. Run the whole transaction again.
     """
+
+
+class OtherTransaction(DharaError):
+    """A transaction on another database has written, and the queue's database has none open. Nothing was enqueued."""
 
 
 class ScheduleError(DharaError, ValueError):

@@ -20,7 +20,7 @@ from django.utils import translation
 from django_dhara import models
 from django_dhara.access import redaction
 from django_dhara.access.chosen_rows import Chooser, check_rows
-from django_dhara.access.starts import follower_names, may_start
+from django_dhara.access.starts import follower_names, may_run, may_start
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.api.access import Caller, get_caller
 from django_dhara.api.problems import Problem
@@ -58,13 +58,15 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
         raise error
 
 
-def require_function(request: HttpRequest, caller: Caller, task: Any, *, is_schedule: bool = False) -> None:
+def require_function(request: HttpRequest, caller: Caller, task: Any) -> None:
     """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
-    if not may_start(request if caller.is_user else None, task, is_schedule=is_schedule):
+    if not may_start(request if caller.is_user else None, task):
         if task.module_path in redaction.mail_functions():
             raise Problem("forbidden", f"{task.module_path} sends hidden emails, and cannot be run by hand.")
         if task.module_path in follower_names():
             raise Problem("forbidden", f"{task.module_path} follows another task, and cannot be run by hand.")
+        if caller.is_user and not may_run(request, None, None):
+            raise Problem("forbidden", f"You do not have permission to run {task.module_path} by hand.")
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 
 

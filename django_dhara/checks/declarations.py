@@ -92,10 +92,10 @@ def _database_alias(alias: str) -> str | None:
 
 def _check_schedules(task: Task) -> Iterator[CheckMessage]:
     if not isinstance(task_backends[expand(task.backend)[0]], QueueBackend):
-        yield Warning(
+        yield Error(
             f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
             hint="Assign the task to a Dhara backend with @task(backend=...).",
-            id="dhara.W013",
+            id="dhara.E032",
         )
     for recurrence in task.schedule:
         yield from _check_schedule_is_storable(task, recurrence)
@@ -134,13 +134,13 @@ def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
     for warning in recurrence.warnings():
         yield Warning(f"The schedule {name!r} may not run when you expect.", hint=warning, id="dhara.W016")
     for option, when in (("start", recurrence.start), ("end", recurrence.end)):
-        if when is not None and (when.microsecond not in (0, 999_999) or _is_close_to_now(when)):
-            yield Warning(
-                f"The {option} of the schedule {name!r} seems to be computed from the current time. The schedule is "
-                "therefore reset whenever a worker starts, and may never run if workers restart often.",
-                hint=f"Omit {option}, or use a fixed time, such as datetime(2030, 1, 1, tzinfo=UTC).",
-                id="dhara.W017",
-            )
+        hint = f"Omit {option}, or use a fixed time in whole seconds, such as datetime(2030, 1, 1, tzinfo=UTC)."
+        effect = "The schedule is then reset whenever a worker starts, and may never run if workers restart often."
+        subject = f"The {option} of the schedule {name!r}"
+        if when is not None and when.microsecond not in (0, 999_999):
+            yield Error(f"{subject} is computed from the current time. {effect}", hint=hint, id="dhara.E033")
+        elif when is not None and _is_close_to_now(when):  # a fixed time comes close too, and must not stop workers
+            yield Warning(f"{subject} may be computed from the current time. {effect}", hint=hint, id="dhara.W017")
 
 
 def _is_close_to_now(when: datetime) -> bool:
@@ -222,11 +222,11 @@ def _check_follower_options() -> Iterator[CheckMessage]:
         if expand(follower.backend)[0] in dhara_aliases and (
             ignored_names := lifecycle.followers.ignored_options(follower)
         ):
-            yield Warning(
+            yield Error(
                 f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored_names)}.",
                 hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to "
                 "a second task that the subscriber enqueues.",
-                id="dhara.W018",
+                id="dhara.E034",
             )
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
 
-from django.core.checks import CheckMessage, Warning
+from django.core.checks import CheckMessage, Error
 
 from django_dhara.tasks import discovery, sources
 
@@ -39,11 +39,11 @@ def check_undiscovered() -> Iterator[CheckMessage]:
     reachable_modules = _reachable_modules(files) if any(name in sys.modules for name in declarations) else set()
     for name in sorted(declarations.keys() - reachable_modules):
         line, kind = declarations[name]
-        yield Warning(
+        yield Error(
             f"{name} declares {kind} on line {line}, but workers do not import this module when they look for tasks.",
             hint=f"Add {name!r} to DHARA['TASK_MODULES'], or import the module in the `tasks` module of an installed "
             "app.",
-            id="dhara.W019",
+            id="dhara.E035",
         )
 
 

@@ -102,6 +102,8 @@ class ConnectionState:
         self.has_failed = self.has_path = self.is_altered = False
         #: The latest statement that has changed the session.
         self.last_change = ""
+        #: The number of open savepoints with which the test tools protect a test's transaction.
+        self.test_savepoints = 0
         self._first_settings: tuple[Any, ...] | None = None
 
     def wrap(self, purpose: Purpose, **wrappers: Callable[..., object]) -> None:

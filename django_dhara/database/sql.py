@@ -109,6 +109,16 @@ def _format_array_element(value: object) -> str:
     return '"' + text_.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
+def text_of(statement: Any) -> str:
+    """Return the SQL of anything that a cursor accepts."""
+    if isinstance(statement, str):
+        return statement
+    if isinstance(statement, bytes):
+        return statement.decode(errors="replace")
+    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
+    return statement.as_string(None) if isinstance(statement, sql.Composable) else str(statement)
+
+
 def on(alias: str, *, prepare: bool = False) -> Execute:
     """Return a function that runs statements on this thread's Django connection, in its open transaction, if any."""
     return lambda statement, parameters: run(connections[alias], statement, parameters, prepare=prepare)

@@ -5,7 +5,3 @@ general.py     all other calls, and enqueuing in bulk
 rows.py        checks a call, and builds its row
 duplicates.py  finds the task that has a key, and reports calls that it swallows
 """
-
-
-class AliasWarning(RuntimeWarning):
-    """Warns that the only open transaction is on another database, so a rollback will not remove the task."""

@@ -12,10 +12,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from django.db import transaction
-
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
+from django_dhara.database.transactions import atomic_enqueue
 from django_dhara.errors import ScheduleError, ShardError
 from django_dhara.schedules import owners
 from django_dhara.schedules.define import build_definition, define, is_declared
@@ -54,7 +53,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     backend: Backend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
-    with transaction.atomic(using=backend.settings.database):
+    with atomic_enqueue(backend.settings.database):
         define(sql.on(backend.settings.database), backend.alias, [definition])
     for warning in when.warnings():
         # Log this instead of calling warnings.warn(). The expression often comes from a customer, and a warnings filter
@@ -117,7 +116,7 @@ def _run_now(name: str, backend: str) -> str | None:
 
     dhara_backend = get_dhara_backend(backend)
     database = dhara_backend.settings.database
-    with transaction.atomic(using=database):
+    with atomic_enqueue(database):
         task = change.run_now(sql.on(database), backend, dhara_backend.settings, _get_schedule_id(name, dhara_backend))
     if task is None:
         return None

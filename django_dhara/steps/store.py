@@ -10,6 +10,7 @@ from uuid import UUID
 from django.db import connections, transaction
 
 from django_dhara.database import sql
+from django_dhara.database.transactions import is_test
 from django_dhara.errors import LeaseLost
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls as called_tasks
@@ -117,11 +118,6 @@ class DatabaseSteps:
 
     def reset_budgets(self) -> bool:
         return bool(self._execute(_RESET_BUDGETS, self._run))
-
-
-def is_test(block: object) -> bool:
-    """Whether an `atomic()` block is the one in which a TestCase wraps its tests."""
-    return getattr(block, "_from_testcase", False)
 
 
 def _to_record(kind: str, name: str, state: str, *values: Any) -> Record:

@@ -66,6 +66,8 @@ class Task(DjangoTask, Generic[P, R]):
     max_lost: int | None = field(default=None, compare=False)
     #: Run the function and settle the task in one transaction on the queue's database.
     atomic: bool = field(default=False, compare=False)
+    #: The other databases to which an atomic task or step may write. A failed run does not roll those writes back.
+    also_writes_to: Sequence[str] = field(default=(), compare=False)
     #: A JSON object for your own use. It is available in the task's context and shown in the admin.
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
     #: If this function already has a task with this key, even a completed one, `enqueue()` returns that task.
@@ -318,6 +320,7 @@ def task(
     name: str | None = None,
     aliases: Sequence[str] = (),
     atomic: bool = False,
+    also_writes_to: Sequence[str] = (),
     schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
@@ -332,7 +335,7 @@ def task(
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
         name: the name to store in rows instead of the dotted path, so that the function can be moved or renamed.
         aliases: earlier names or paths, which waiting tasks may still have.
-        max_attempts, max_lost, atomic: see `Task`.
+        max_attempts, max_lost, atomic, also_writes_to: see `Task`.
         backoff: the wait before each retry, as seconds or a timedelta, or a policy from `retry`.
         timeout, soft_timeout: seconds or a timedelta; see `Task`.
         schedule: a recurring schedule: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
@@ -370,6 +373,7 @@ def task(
             stored_name=name,
             aliases=(aliases,) if isinstance(aliases, str) else aliases,
             atomic=atomic,
+            also_writes_to=also_writes_to,
             erase=erase,
             unique=unique,
             limits=(limits,) if isinstance(limits, LimitOption) else limits,

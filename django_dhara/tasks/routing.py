@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 from django_dhara.compat import DjangoTask, TaskResult, TaskResultDoesNotExist
 from django_dhara.conf import short_repr
 from django_dhara.conf.shards import all_shards, sharded_backends
+from django_dhara.database.transactions import is_open
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.typed import instance_database
 from django_dhara.errors import DharaError, PayloadError, ShardError
@@ -241,11 +242,7 @@ def _running_shard(alias: str) -> str:
 
 def _shard_in_transaction(alias: str) -> str:
     """Return the only shard on which a transaction is open. Those that a TestCase wraps around a test do not count."""
-    databases = [
-        connection.alias
-        for connection in connections.all(initialized_only=True)
-        if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
-    ]
+    databases = [each.alias for each in connections.all(initialized_only=True) if each.atomic_blocks and is_open(each)]
     found = {_shard_in_database(alias, database) for database in databases} - {""}
     return found.pop() if len(found) == 1 else ""
 

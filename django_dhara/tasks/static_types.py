@@ -43,6 +43,7 @@ class TaskOptions(TypedDict, total=False):
     name: str | None
     aliases: Sequence[str]
     atomic: bool
+    also_writes_to: Sequence[str]
     schedule: Times | Sequence[Times]
     unique: Unique | None
     limits: AnyLimit | Sequence[AnyLimit]

@@ -31,6 +31,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
+from django_dhara.database.transactions import check_enqueue
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OWN_KEYS
 from django_dhara.enqueue import duplicates
@@ -158,15 +159,19 @@ class MemoryBackend(QueueBackend):
 
     def enqueue_many(self, calls: Iterable[Call]) -> list[TaskResult]:
         """Validate all calls, then store them in order."""
-        results = self.keep(rows := [build_row(self, call) for call in calls])
+        if rows := [build_row(self, call) for call in calls]:
+            check_enqueue(self.settings.database)
+        results = self.keep(rows)
         duplicates.note_if_repeatable(connections[self.settings.database], rows)
         return results
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
         calls = [receiver.bind(**arguments) for receiver in receivers]
+        check_enqueue(self.settings.database)
         for call in calls:
-            build_row(backend_of(call.task), call)
+            build_row(backend := backend_of(call.task), call)
+            check_enqueue(backend.settings.database)
         encoded = encode_call(None, (), arguments, max_bytes=self.settings.max_payload_bytes)
         self.events.append((topic, encoded.kwargs))
         return [backend_of(call.task).enqueue_many([call])[0] for call in calls]
@@ -251,6 +256,7 @@ class MemoryBackend(QueueBackend):
 
     def send_message(self, task: UUID, name: str, value: str, types: str | None) -> SendResult:
         entry = _combined_memory().find(task)
+        check_enqueue(self.settings.database)
         with self.atomic() as block:
             block.undo.callback(entry.steps.restore, memory_steps.StepTable(entry.steps))
             return memory_steps.store_message(entry, name, value, types)

@@ -247,26 +247,24 @@ class Memory:
 
         An atomic task gets a real transaction, but its outcome is recorded outside that transaction.
         """
-        if not run.is_atomic:
-            return execution.execute(run)
-        run.task = results.copy_task(cast("Task", run.task), atomic=False)
-        commits: list[bool] = []
-        try:
+        committed: list[Outcome] = []
+
+        def call_atomic(run: Run) -> Outcome:
             with transaction.atomic(using=run.options.database):
-                transaction.on_commit(lambda: commits.append(True), using=run.options.database)
-                outcome = execution.execute(run)
+                transaction.on_commit(lambda: committed.append(outcome), using=run.options.database)
+                outcome = execution.execute_guarded(run)
                 if isinstance(outcome, Completed):
                     # If the function caught a database error, Django would silently roll back the transaction. Raise an
                     # exception in that case, so that the run fails.
                     transaction.get_connection(run.options.database).validate_no_broken_transaction()
                 else:
                     transaction.set_rollback(True, using=run.options.database)
-        except Exception as error:  # noqa: BLE001 - on_commit callbacks are user code
-            failure = execution.outcome_for_exception(run, error)
-            if not commits:
-                return failure
-            warn_after_commit(run, failure)
-        return outcome
+            return outcome
+
+        outcome = execution.execute(run, call_atomic)
+        if committed and not isinstance(outcome, Completed):
+            warn_after_commit(run, outcome)
+        return committed[0] if committed else outcome
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:
         entry = self.find(run.claim.id)

@@ -21,8 +21,9 @@ from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
+from django_dhara.database.connection_state import state_of
+from django_dhara.database.transactions import ID_LOCKS, is_test
 from django_dhara.run.connections import isolation
-from django_dhara.steps.store import is_test
 
 logger = logging.getLogger("django_dhara.testing")
 
@@ -112,6 +113,7 @@ class _SavedTransaction:
             len(connection.run_on_commit),
             {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__},
         )
+        state_of(connection).test_savepoints += 1
         connection.atomic_blocks[:] = map(_as_test_block, saved_transaction.blocks)
         # Disable `close()`. Long-running tasks often call `close_old_connections()`, which would close this connection
         # because autocommit is off.
@@ -174,13 +176,12 @@ class _SavedTransaction:
             return False
         if self.is_broken or connection.vendor != "postgresql" or connection.run_on_commit[self.hooks :]:
             return True
-        locks = "SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
-        before = connection.connection.execute(locks).rowcount
+        before = connection.connection.execute(ID_LOCKS).rowcount
         try:
             connection.savepoint_rollback(connection.savepoint_ids[self.depth] or str(self.savepoint))
         except DatabaseError:  # the transaction is gone, which `restore()` reports
             return True
-        return bool(connection.connection.execute(locks).rowcount < before)
+        return bool(connection.connection.execute(ID_LOCKS).rowcount < before)
 
     def restore(self, function: str) -> bool:
         """Restore the transaction as it was before the call. Returns False if it no longer exists."""
@@ -188,6 +189,7 @@ class _SavedTransaction:
         for name in _PATCHED_METHODS:
             del connection.__dict__[name]
         connection.__dict__.update(self.methods)
+        state_of(connection).test_savepoints -= 1
         connection.atomic_blocks[: len(self.blocks)] = self.blocks
         if self.is_dead:
             type(connection).close(connection)  # updates Django's state, so that the test can end normally

@@ -14,6 +14,7 @@ from django.http import HttpRequest
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import DjangoTask, TaskResult, is_callable
+from django_dhara.database.transactions import atomic_enqueue
 from django_dhara.encoding.annotations import UnresolvedAnnotation, annotations_of
 from django_dhara.enqueue import general
 from django_dhara.flows.link_tasks import Waiter, link_new_tasks
@@ -85,7 +86,8 @@ class RowTask(NamedTuple):
         calls_by_shard: dict[str, list[Call]] = {}
         for call in calls:
             calls_by_shard.setdefault(routing.route([call])[0].task.backend, []).append(call)
-        with ExitStack() as stack:  # commit only when every shard has accepted its tasks
+        # Commit only when every shard has accepted its tasks.
+        with atomic_enqueue(*map(shards.database_of, calls_by_shard)), ExitStack() as stack:
             batches = []
             for shard, own_calls in calls_by_shard.items():
                 row_task = self._replace(task=routing.on_shard(self.task, shard))

@@ -7,9 +7,8 @@ from contextlib import suppress
 from inspect import cleandoc
 from typing import Any, NamedTuple
 
-from django_dhara.access.starts import follower_names
+from django_dhara.access.starts import follower_names, is_listed
 from django_dhara.backend import DharaBackend
-from django_dhara.conf import project
 from django_dhara.tasks import celery_hints, parameters, registry
 from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.shards import expand
@@ -32,7 +31,7 @@ def _is_offered(task: Any, followers: set[str]) -> bool:
     name = task.module_path
     if name in registry.internal or name in celery_hints.BUILT_IN_TASKS or name in followers:
         return False
-    return project.is_admin_function(name) and bool(find_backend(expand(task.backend)[0]))
+    return is_listed(task) and bool(find_backend(expand(task.backend)[0]))
 
 
 def find_backend(alias: str) -> DharaBackend | None:

@@ -19,7 +19,7 @@ from django.views.decorators.http import require_http_methods
 
 from django_dhara import enqueue_many
 from django_dhara.access.chosen_rows import Chooser
-from django_dhara.access.starts import is_permitted, may_start
+from django_dhara.access.starts import may_start
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import databases
 from django_dhara.admin.calls import ShownCall, load_call, show_handlers
@@ -60,8 +60,6 @@ class RunAdmin(ReadOnlyAdmin):
 
         Override this method to give different users different functions. It also applies to their schedules.
         """
-        if is_permitted(request):
-            return True
         return request.user.has_perm("dhara.enqueue_task") and self.has_view_permission(request)
 
     def edit_url(self, request: HttpRequest, row: Any) -> str:

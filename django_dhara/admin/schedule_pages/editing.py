@@ -26,6 +26,7 @@ from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import define
+from django_dhara.tasks import registry
 
 
 class Conflict(Exception):
@@ -46,16 +47,20 @@ class EditingAdmin(DetailAdmin):
     add_form_template = "admin/dhara/schedule/form.html"
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
+        has_permission = request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
+        return has_permission and starts.may_run(request, None, self.admin_site)
 
     def may_edit(self, request: HttpRequest, row: Any) -> bool:
         """Whether the user may edit this schedule.
 
         Only schedules that were added in the admin are editable. Changes to any other schedule would be overwritten by
-        the code that defines it.
+        the code that defines it. The user must also be allowed to run its function, unless that no longer exists.
         """
         has_permission = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
-        return has_permission and row.source == Schedule.Source.ADMIN
+        if not has_permission or row.source != Schedule.Source.ADMIN:
+            return False
+        task, site = registry.try_resolve(row.function), self.admin_site
+        return starts.may_start(request, task, site) if task else starts.may_run(request, None, site)
 
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         if not self.has_add_permission(request):
@@ -73,7 +78,7 @@ class EditingAdmin(DetailAdmin):
         return self._edit(request, row, _("Edit"))
 
     def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
-        may_start = partial(starts.may_start, request, site=self.admin_site, is_schedule=True)
+        may_start = partial(starts.may_start, request, site=self.admin_site)
         data = request.POST if request.method == "POST" else None
         form = ScheduleForm(data, row=row, may_start=may_start, chooser=Chooser(request, self.admin_site))
         if form.is_bound and form.is_valid() and "preview" not in request.POST:

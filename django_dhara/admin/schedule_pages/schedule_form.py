@@ -241,24 +241,11 @@ class ScheduleForm(TaskOptionsForm):
         if self.task is None:
             return
         call = self._build_call(self._build_task() or self.task)
-        if call and not self._may_start(registry.try_resolve(self.task.module_path)) and self._changes_arguments():
-            self.add_error("function", _("You may not run this function, so you cannot change its arguments."))
         if call and self.when and not self.errors:
             with self._report_errors_on(None):
                 max_bytes = self.backend.settings.max_payload_bytes
                 name = self.cleaned_data["name"]
                 self.definition = build_definition(name, "ADMIN", self.when, call, max_bytes=max_bytes)
-
-    def _changes_arguments(self) -> bool:
-        arguments: Any = self.arguments
-        return (
-            not arguments.is_bound
-            or arguments.stored is None
-            or any(
-                name not in arguments.kept and (name in arguments.stored.arguments or name in arguments.changed_data)
-                for name in arguments.fields
-            )
-        )
 
     def _check_name(self) -> None:
         if name := self.cleaned_data.get("name"):

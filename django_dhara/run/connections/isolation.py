@@ -35,9 +35,9 @@ from psycopg import Connection as PsycopgConnection
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, failover, spare_connections
 from django_dhara.database.connection_state import Condition, Purpose, state_of
+from django_dhara.database.transactions import has_uncommitted_writes
 from django_dhara.run import cutoff
 from django_dhara.run.connections import statements
-from django_dhara.run.connections.uncommitted import has_uncommitted_writes
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Any
-
-from psycopg.sql import Composable
 
 #: A space or a comment, which may stand between any two words of SQL.
 _GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
@@ -34,13 +31,6 @@ _ALTERS_SESSION = re.compile(
 SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)
 #: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
 _cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
-
-
-def text_of(sql: Any) -> str:
-    if isinstance(sql, bytes):
-        return sql.decode(errors="replace")
-    # `str()` does not return the SQL of a statement composed with psycopg.sql, such as one that quotes a schema name.
-    return sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
 
 
 def alters_session(text: str) -> bool:

@@ -18,11 +18,13 @@ from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 
 from django_dhara.database import direct, spare_connections
+from django_dhara.database.atomic_guard import current_guard
 from django_dhara.database.connection_state import state_of
+from django_dhara.database.sql import text_of
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.warn import warn
 from django_dhara.run import cutoff, interrupts
-from django_dhara.run.connections.session_changes import SETS_ONLY_PATH, alters_session, text_of
+from django_dhara.run.connections.session_changes import SETS_ONLY_PATH, alters_session
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -43,8 +45,8 @@ def watch_cursors() -> None:
         return _as_query(self.db, callproc, self, *args, **kwargs)
 
     copy_and_log = CursorDebugWrapper.copy
-    CursorWrapper.copy = property(lambda self: partial(_as_query, self.db, self.cursor.copy))  # type: ignore[attr-defined]
-    CursorDebugWrapper.copy = lambda self, *args, **kwargs: _as_query(self.db, copy_and_log, self, *args, **kwargs)  # type: ignore[method-assign]
+    CursorWrapper.copy = property(lambda self: partial(_copy, self.db, self.cursor.copy))  # type: ignore[attr-defined]
+    CursorDebugWrapper.copy = lambda self, *args, **kwargs: _copy(self.db, partial(copy_and_log, self), *args, **kwargs)  # type: ignore[method-assign]
     CursorWrapper.callproc = mark_and_call  # type: ignore[method-assign]
 
 
@@ -118,6 +120,12 @@ def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: boo
 def _as_query(connection: Any, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a cursor's method that bypasses execute wrappers, with the same checks as a query."""
     return _inspect_query(lambda *_: method(*args, **kwargs), "", None, False, {"connection": connection})
+
+
+def _copy(connection: Any, method: Callable[..., Any], /, statement: Any, *args: Any, **kwargs: Any) -> Any:
+    if guard := current_guard():
+        guard.check(connection, text_of(statement))
+    return _as_query(connection, method, statement, *args, **kwargs)
 
 
 def watch_fetches(connection: Any, chunked_cursor: Callable[[], Any]) -> Any:

@@ -354,8 +354,8 @@ def check_connection(module: Module, node: ast.Call) -> Iterator[Finding]:
         aliases += [None for decorator in calls if module.value(decorator) is transaction.atomic]
         names = [module.text(alias) if alias else DEFAULT_DB_ALIAS for alias in aliases]
         if (all(names) or len(connections.settings) > 1) and len(names) >= len(blocks) and database not in names:
-            difference = f"Unless this transaction is on {database!r}, the enqueue gives an AliasWarning."
-            yield Finding("W144", difference, "As in Celery, a rollback keeps the task. You can filter that warning.")
+            difference = f"Unless this transaction is on {database!r}, an enqueue after a write is refused."
+            yield Finding("W144", difference, "Enqueue in transaction.on_commit(..., using=...) of that database.")
 
 
 def check_schedule(module: Module, node: ast.Call) -> Iterator[Finding]:
