@@ -41,7 +41,6 @@ from benchmarks import estimate, manual
 from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, routes  # noqa: F401 - the addresses declare all calls
 from django_dhara.conf import project
-from django_dhara.enqueue import AliasWarning
 from django_dhara.run import execution, stops
 from django_dhara.steps.running.step_methods import StepMethods
 from django_dhara.tasks import backoff
@@ -241,11 +240,6 @@ def policies_list() -> str:
     comments = {name: text for text, name in re.findall(r"^#: (.*)\n(\w+)", source, re.MULTILINE)}
     constants = "\n".join(f"- `{name}`: {comments[name]}" for name in ("Backoff", "NEVER"))
     return "\n\n".join([constants, *(_entry(name, getattr(retry, name)) for name in POLICIES)])
-
-
-def warning_text() -> str:
-    """What AliasWarning is."""
-    return f"`django_dhara.enqueue.AliasWarning`: {_text(AliasWarning)}"
 
 
 def _entry(name: str, thing: Any) -> str:
@@ -472,7 +466,6 @@ PARTS = (
     ("reference/python.md", "result", result_attributes),
     ("reference/python.md", "context", context_attributes),
     ("reference/python.md", "policies", policies_list),
-    ("reference/python.md", "warning", warning_text),
     ("reference/python.md", "errors", errors_tree),
     ("reference/python.md", "signals", signals_list),
     ("reference/doctor.md", "troubles", troubles_list),

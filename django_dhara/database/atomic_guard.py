@@ -10,6 +10,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from traceback import walk_stack
 from typing import Any, NoReturn
@@ -76,8 +77,7 @@ class AtomicGuard:
     def check(self, connection: Any, text: str) -> None:
         """Refuse a statement that the function may not send."""
         if connection.alias != self._database:
-            # Dhara's own statements that must be refused go through `check_enqueue()`.
-            if not text.startswith("/* dhara:") and any(map(_is_write, _split(text))):
+            if any(map(_is_write, _split(text))):
                 self.check_write(connection.alias)
             return
         self._check_still_open()
@@ -120,6 +120,16 @@ def current_guard() -> AtomicGuard | None:
     """Return the guard of the atomic task or step to which the calling code belongs."""
     guard = _current.get()
     return guard if guard is not None and guard.owner == _caller() else None
+
+
+@contextmanager
+def unguarded() -> Iterator[None]:
+    """Allow writes that are meant to outlast a rollback."""
+    token = _current.set(None)
+    try:
+        yield
+    finally:
+        _current.reset(token)
 
 
 def is_logging() -> bool:

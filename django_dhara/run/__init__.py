@@ -12,6 +12,7 @@ The run itself:
     state.py          `Run`
     context.py        the context that a function receives
     stored_steps.py   gives a run its steps
+    hook_transactions.py  enters a hook, which may open a transaction
     subtasks.py       adds subtasks, and notices if they are repeated
     unstarted.py      detects a call that has not run the function's body
     thread_safety.py  advises child processes for code that does not work on threads

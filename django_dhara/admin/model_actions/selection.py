@@ -14,7 +14,6 @@ from django.http import HttpRequest
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import DjangoTask, TaskResult, is_callable
-from django_dhara.database.transactions import atomic_enqueue
 from django_dhara.encoding.annotations import UnresolvedAnnotation, annotations_of
 from django_dhara.enqueue import general
 from django_dhara.flows.link_tasks import Waiter, link_new_tasks
@@ -86,13 +85,14 @@ class RowTask(NamedTuple):
         calls_by_shard: dict[str, list[Call]] = {}
         for call in calls:
             calls_by_shard.setdefault(routing.route([call])[0].task.backend, []).append(call)
-        # Commit only when every shard has accepted its tasks.
-        with atomic_enqueue(*map(shards.database_of, calls_by_shard)), ExitStack() as stack:
-            batches = []
-            for shard, own_calls in calls_by_shard.items():
-                row_task = self._replace(task=routing.on_shard(self.task, shard))
+        row_tasks = {shard: self._replace(task=routing.on_shard(self.task, shard)) for shard in calls_by_shard}
+        with ExitStack() as stack:  # commit only when every shard has accepted its tasks
+            for row_task in row_tasks.values():  # before the first write, after which another shard would be refused
                 stack.enter_context(row_task.atomic())
-                batches.append(row_task._enqueue_batch(iter([routing.assign(own_calls, shard)])))  # noqa: SLF001
+            batches = [
+                row_tasks[shard]._enqueue_batch(iter([routing.assign(own_calls, shard)]))  # noqa: SLF001
+                for shard, own_calls in calls_by_shard.items()
+            ]
         result = batches[0].result if len(batches) == 1 else None
         return Enqueued(result, len(calls), len(calls), sum(batch.duplicates for batch in batches))
 

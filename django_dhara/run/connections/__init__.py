@@ -3,6 +3,5 @@
 isolation.py        decides whether a session may serve another run, and cleans up between two runs
 statements.py       sees each statement
 session_changes.py  recognizes statements that change a session
-uncommitted.py      finds out whether an open transaction has writes
 lost_writes.py      decides the outcome of a run that has left a transaction open
 """
