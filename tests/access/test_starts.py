@@ -6,7 +6,9 @@ import pytest
 
 import django_dhara
 from django_dhara import command
+from django_dhara.access import starts
 from django_dhara.admin import TaskAdmin
+from django_dhara.admin.run_pages.functions import offered_tasks
 from django_dhara.api import routes  # noqa: F401 - it declares the endpoints
 from django_dhara.api.openapi import document
 from django_dhara.commands import definition
@@ -20,13 +22,15 @@ from tests.support.rows import a_task
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
 TASKS, SCHEDULES = "/admin/dhara/task/", "/admin/dhara/schedule/"
-BY_HAND, SCHEDULING = ("view_task", "enqueue_task"), ("view_schedule", "add_schedule", "change_schedule")
+BY_HAND, ONLY_SCHEDULING = ("view_task", "enqueue_task"), ("view_schedule", "add_schedule", "change_schedule")
+SCHEDULING = (*BY_HAND, *ONLY_SCHEDULING)
 TIMES = {"name": "mine", "cron": "0 3 * * *", "overlap": "skip", "missed": "1", "jitter": "0", "interval_1": "minutes"}
 ARGS = "argument-args"
 
 
 @pytest.fixture(autouse=True)
-def export(monkeypatch):
+def export(monkeypatch, settings):
+    settings.DHARA = {"ADMIN_FUNCTIONS": ["export"]}
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     monkeypatch.setattr(definition, "declared", {})
     monkeypatch.setattr(registry, "importable", lambda: [registry.known("export")])
@@ -79,13 +83,14 @@ def has_started():
     return Task.objects.filter(state="PENDING").exists() or Schedule.objects.exists()
 
 
-@pytest.fixture(params=["ADMIN_FUNCTIONS", "may_run", "follower"])
+@pytest.fixture(params=["ADMIN_FUNCTIONS", "pattern", "default", "may_run", "follower"])
 def forbid(request, settings, monkeypatch):
     if request.param == "follower":
         return lambda: monkeypatch.setitem(registry.followers, "another", {"export": None})
     if request.param == "may_run":
         return lambda: monkeypatch.setattr(TaskAdmin, "may_run", lambda self, request, task=None: task is None)
-    return lambda: setattr(settings, "DHARA", {"ADMIN_FUNCTIONS": ["reports.*"]})
+    functions = {"ADMIN_FUNCTIONS": ["reports.*"], "pattern": ["*", "exp*"]}.get(request.param)
+    return lambda: setattr(settings, "DHARA", {"ADMIN_FUNCTIONS": functions} if functions else {})
 
 
 def test_every_form_and_endpoint_that_takes_arguments_is_tried():
@@ -112,14 +117,43 @@ def test_a_forbidden_function_starts_only_with_the_permission_for_every_function
     assert has_started() == (way in UNLISTED)
 
 
-def test_the_schedule_of_a_forbidden_function_can_get_other_times_but_not_other_arguments(forbid):
+def change_times(permissions):
+    address = f"{SCHEDULES}{Schedule.objects.get().pk}/edit/"
+    submit(permissions, address, **TIMES | {"cron": "* * * * *", "arguments_of": "export"})
+    return Schedule.objects.get().cron == "* * * * *"
+
+
+def test_the_schedule_of_a_forbidden_function_cannot_be_edited(forbid):
     add_schedule("--indent=2")
     forbid()
-    address = f"{SCHEDULES}{Schedule.objects.get().pk}/edit/"
-    unchanged = a_client(*SCHEDULING).get(address).context["form"].arguments["args"].value()
-    for cron, word in ("0 4 * * *", unchanged), ("0 5 * * *", "--indent=4"):
-        submit(SCHEDULING, address, **TIMES | {"cron": cron, "arguments_of": "export", ARGS: word})
-        assert [*Schedule.objects.values_list("cron", "payload__args")] == [("0 4 * * *", ["--indent=2"])]
+    assert not change_times(SCHEDULING)
+    assert not a_client(*SCHEDULING).get(f"{SCHEDULES}{Schedule.objects.get().pk}/change/").context["edit"]
+
+
+@pytest.mark.quick
+def test_scheduling_needs_the_permission_to_run():
+    body = {"type": "export", "every": 60}
+    submit(ONLY_SCHEDULING, f"{SCHEDULES}add/", **TIMES, function="export", arguments_of="export")
+    assert a_client(*ONLY_SCHEDULING).get(f"{SCHEDULES}add/").status_code == 403
+    response = Api(client=a_client(*ONLY_SCHEDULING))("PUT", "/schedules/x", body)
+    assert (response.status_code, b"permission to run export" in response.content) == (403, True)
+    assert not has_started()
+    add_schedule("--indent=2")
+    assert (change_times(ONLY_SCHEDULING), change_times(SCHEDULING)) == (False, True)
+
+
+def test_scheduling_needs_the_permission_to_run_without_the_admins_pages(monkeypatch):
+    monkeypatch.setattr(starts, "model_admins", lambda model, site: [])
+    for permissions in ONLY_SCHEDULING, SCHEDULING:
+        api(permissions, "PUT", "/schedules/x", type="export", every=60)
+        assert has_started() == (permissions == SCHEDULING)
+
+
+@pytest.mark.quick
+def test_a_command_is_offered_only_by_its_name(settings):
+    assert [*offered_tasks()] == ["export"]
+    settings.DHARA = {}
+    assert [*offered_tasks()] == []
 
 
 def test_input_cannot_take_the_place_of_a_fixed_argument():

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.thorough
 
 LIST, ADD = "/admin/dhara/schedule/", "/admin/dhara/schedule/add/"
 VIEW = ("view_schedule", "view_task")
-CHANGE = ("run_schedule", "pause_schedule", "add_schedule", "change_schedule", "delete_schedule")
+CHANGE = ("enqueue_task", "run_schedule", "pause_schedule", "add_schedule", "change_schedule", "delete_schedule")
 NASTY = '<script>alert("x")</script>'
 
 

@@ -39,7 +39,7 @@ def test_the_enqueue_scope_cannot_change_a_schedule_set_by_the_program(sender, c
 
 def test_a_caller_who_may_remove_a_schedule_of_the_program_may_change_it(api, sender):
     schedules.set("report", every(hours=1), add.bind(1))
-    needed = ("add_schedule", "change_schedule", "view_schedule")
+    needed = ("add_task", "add_schedule", "change_schedule", "view_schedule")
     editor, operator = a_session(*needed), a_session(*needed, "delete_schedule")
     problem(put(Api(client=editor, **csrf(editor)), every=60), 403, "name")
     assert put(Api(client=operator, **csrf(operator)), every=60).json()["every"] == 60

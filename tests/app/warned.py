@@ -27,9 +27,9 @@ def pay():
     transaction.on_commit(lambda: Note.objects.create(text="notified"))
 
 
-@task(atomic=True)
+@task
 def commit_early():
-    with connection.cursor() as cursor:
+    with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("COMMIT")
 
 

@@ -69,7 +69,7 @@ def test_a_limit_name_has_one_rule_per_backend(settings, other, backend, is_refu
 def test_a_schedule_without_a_dhara_backend_never_runs():
     task(schedule=every(hours=1), backend="now")(first)
     assert found() == [
-        ("dhara.W013", f"The schedule of {__name__}.first never runs: TASKS['now'] is not a Dhara backend.")
+        ("dhara.E032", f"The schedule of {__name__}.first never runs: TASKS['now'] is not a Dhara backend.")
     ]
 
 
@@ -165,18 +165,18 @@ def test_warns_about_a_misleading_cron_line():
 
 @pytest.mark.parametrize("option", ["start", "end"])
 @pytest.mark.parametrize(
-    ("make", "is_reported"),
+    ("make", "ids"),
     [
-        (timezone.now, True),
-        (lambda: timezone.localtime().replace(tzinfo=None, microsecond=0), True),
-        (lambda: timezone.now().replace(microsecond=5) + timedelta(days=1), True),
-        (lambda: datetime(2020, 1, 1, 3, tzinfo=UTC), False),
-        (lambda: datetime.combine(date(2020, 1, 1), time.max, UTC), False),
+        (lambda: timezone.now().replace(microsecond=5), ["dhara.E033"]),
+        (lambda: timezone.localtime().replace(tzinfo=None, microsecond=0), ["dhara.W017"]),
+        (lambda: timezone.now().replace(microsecond=5) + timedelta(days=1), ["dhara.E033"]),
+        (lambda: datetime(2020, 1, 1, 3, tzinfo=UTC), []),
+        (lambda: datetime.combine(date(2020, 1, 1), time.max, UTC), []),
     ],
 )
-def test_warns_about_a_time_that_is_read_from_the_clock(option, make, is_reported):
+def test_reports_a_time_that_is_read_from_the_clock(option, make, ids):
     task(schedule=every(hours=1, **{option: make()}))(first)
-    assert [(id_, f"The {option} of" in text) for id_, text in found()] == [("dhara.W017", True)] * is_reported
+    assert [(id_, f"The {option} of" in text) for id_, text in found()] == [(id_, True) for id_ in ids]
 
 
 @pytest.mark.parametrize(("unique", "ids"), [(Unique(), ["dhara.W026"]), (Unique("order_id"), [])])

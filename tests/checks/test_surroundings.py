@@ -174,8 +174,8 @@ class OwnBackend(InlineBackend):
 )
 def test_a_backend_for_tests_is_reported_before_a_deploy(path, settings):
     settings.TASKS = {**settings.TASKS, "mail": {"BACKEND": path}}
-    assert messages("dhara.W027") == []
-    [message] = messages("dhara.W027", include_deployment_checks=True)
+    assert messages("dhara.E036") == []
+    [message] = messages("dhara.E036", include_deployment_checks=True)
     assert "TASKS['mail']" in message.msg
 
 

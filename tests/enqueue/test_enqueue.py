@@ -2,7 +2,6 @@
 
 import logging
 import multiprocessing
-import warnings
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
@@ -54,7 +53,6 @@ from django_dhara.compat import (
 )
 from django_dhara.database import notify, sql
 from django_dhara.encoding.ids import new_id
-from django_dhara.enqueue import AliasWarning
 from django_dhara.enqueue import general as enqueue_module
 from django_dhara.enqueue import plain as enqueue_plain
 from django_dhara.enqueue.general import current_task
@@ -1029,22 +1027,6 @@ def _done():
 
 
 # ------------------------------------------------------------------------------------------------------ other aliases
-
-
-@pytest.mark.versions
-def test_a_transaction_only_on_another_alias_gives_a_warning_at_the_call_site(database):  # F05
-    database("other")
-    for call in (lambda: add.enqueue(1), lambda: enqueue_many(add.bind(2))):
-        with transaction.atomic(using="other"), pytest.warns(AliasWarning, match="'other'.*'default'") as caught:
-            call()
-        assert [warning.filename for warning in caught] == [__file__]
-
-
-def test_a_transaction_on_the_right_alias_is_not_warned_about(database):
-    database("other")
-    with warnings.catch_warnings(), transaction.atomic(using="other"), transaction.atomic():
-        warnings.simplefilter("error")
-        add.enqueue(1)
 
 
 def test_a_task_goes_to_the_alias_of_its_backend(database, settings):

@@ -128,6 +128,7 @@ OPTIONS = {
         of_function(lambda f: registry.known("shop.old").func is f.func), task={"aliases": ["shop.old"]}
     ),
     "@task atomic": Option(of_function(lambda f: f.atomic), task={"atomic": True}),
+    "@task also_writes_to": Option(of_function(lambda f: f.also_writes_to), task={"also_writes_to": ["audit"]}),
     "@task backoff": Option(of_function(lambda f: f.backoff is backoff), task={"backoff": backoff}),
     "@task takes_context": Option(of_function(lambda f: f.takes_context), task={"takes_context": True}),
     "@task schedule": Option(of_function(lambda f: f.schedule), task={"schedule": every(hours=1, overlap="allow")}),
@@ -409,7 +410,7 @@ def takes_effect(make, option):
     assert option.holds(make())
 
 
-warned = ignored(lambda: "dhara.W018" in [message.id for message in declarations._check_follower_options()])
+warned = ignored(lambda: "dhara.E034" in [message.id for message in declarations._check_follower_options()])
 ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time", "after", "when")
 
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
@@ -515,4 +516,4 @@ def test_invalid_follower_metadata_does_not_stop_the_upstream_task_from_finishin
     subject = declare().using(metadata={"not JSON": object()})
     by_follower(subject, {})
     assert [row.metadata for row in rows_of(subject)] == [None]
-    assert [message.id for message in declarations._check_follower_options()] == ["dhara.W018"]
+    assert [message.id for message in declarations._check_follower_options()] == ["dhara.E034"]

@@ -140,7 +140,7 @@ def test_a_connection_knows_whether_it_is_in_a_transaction(own):
     "Django",
     "atomic_blocks _from_testcase",
     "contrib/celery/_blocking.py limits/rate_tokens.py run/connections/isolation.py steps/running/steps.py "
-    "steps/store.py tasks/routing.py testing/*",
+    "database/transactions.py steps/store.py tasks/routing.py testing/*",
 )
 def test_the_atomic_blocks_of_a_test_case_are_marked(db):
     """The transaction around a test must not count as the caller's own."""
@@ -170,8 +170,8 @@ def test_all_connections_share_one_dict_of_pools(own):
     "Django",
     "needs_rollback closed_in_transaction savepoint_ids savepoint savepoint_rollback rollback "
     "validate_no_broken_transaction",
-    "contrib/celery/_blocking.py database/direct.py checkpoints.py database/commits.py "
-    "run/connections/isolation.py testing/*",
+    "contrib/celery/_blocking.py database/direct.py checkpoints.py database/commits.py database/transactions.py "
+    "run/connections/isolation.py run/hook_transactions.py testing/*",
 )
 def test_the_state_of_a_transaction_can_be_read_and_reset(own):
     """A run must not leave a transaction to the next run, or break that of a test."""
@@ -197,7 +197,7 @@ def test_the_state_of_a_transaction_can_be_read_and_reset(own):
     "Django",
     "on_commit run_on_commit savepoint_state",
     "contrib/celery/_locks.py contrib/celery/_sending.py enqueue/general.py pruning/pins.py "
-    "checkpoints.py run/connections/isolation.py run/connections/uncommitted.py testing/*",
+    "checkpoints.py run/connections/isolation.py database/transactions.py testing/*",
 )
 def test_commit_callbacks_are_a_list_of_triples(own):
     """Checkpoints replace and drop their own callbacks, and the test backends run those of a task."""
@@ -300,7 +300,11 @@ def test_a_running_event_loop_can_be_hidden():
     asyncio.run(hide())
 
 
-@relies_on("Django", "execute_wrappers", "database/direct.py migrations/_operations.py run/connections/statements.py")
+@relies_on(
+    "Django",
+    "execute_wrappers",
+    "database/atomic_guard.py database/direct.py migrations/_operations.py run/connections/statements.py",
+)
 def test_an_execute_wrapper_can_be_installed_for_good(own):
     """A worker watches every query of a thread, and `execute_wrapper()` lasts only for a block."""
     wrapper = mock.Mock()

@@ -98,7 +98,10 @@ def test_the_admin_explains_it_and_deletes_it(key):
 
 def test_a_schedule_of_the_admin_can_be_given_another_row(key):
     Schedule.objects.filter(name="parcel").update(source="ADMIN")
-    client, schedule = a_client("view_schedule", "change_schedule"), schedules.get("parcel")
+    client, schedule = (
+        a_client("view_task", "enqueue_task", "view_schedule", "change_schedule"),
+        schedules.get("parcel"),
+    )
     url = f"/admin/dhara/schedule/{schedule.pk}/edit/"
     [field] = client.get(url).context["form"].arguments
     form = {"name": "parcel", "function": track.module_path, "arguments_of": track.module_path, "cron": "0 * * * *"}

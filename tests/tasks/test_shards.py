@@ -17,7 +17,7 @@ from django.test.utils import CaptureQueriesContext
 import django_dhara as dhara
 from django_dhara import limits, models, schedules, testing
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
-from django_dhara.errors import ArgumentsError, ShardError
+from django_dhara.errors import ArgumentsError, OtherTransaction, ShardError
 from django_dhara.events import topics
 from django_dhara.limits import rules
 from django_dhara.progress.links import make_grant
@@ -357,7 +357,6 @@ def test_an_event_and_its_subscribers_share_a_shard(each_backend, subscriptions)
         dhara.publish("signed.up")
 
 
-@pytest.mark.filterwarnings("ignore::django_dhara.enqueue.AliasWarning")
 def test_the_sharded_subscribers_of_a_topic_in_one_shard_are_routed(subscriptions):
     topic = dhara.Topic("signed.up", keep=60, backend="home")
     for tenant in ("us:a", "eu:a", None):
@@ -367,6 +366,27 @@ def test_the_sharded_subscribers_of_a_topic_in_one_shard_are_routed(subscription
     dhara.publish(topic, tenant="us:b")
     assert [shard for shard, _ in stored()] == ["us", "eu", "home", "us"]
     assert shards_with(models.Event) == ["home"]
+
+
+def test_an_enqueue_in_another_shard_is_refused_after_a_write(each_backend, subscriptions):
+    dhara.on(topic := dhara.Topic("signed.up", backend="eu"))(work)
+    with transaction.atomic(using="db_eu"):
+        Note.objects.using("db_eu").create(text="order")
+        work.enqueue("eu:a")
+        for call in partial(work.enqueue, "us:a"), partial(dhara.publish, topic, tenant="us:a"):
+            with pytest.raises(OtherTransaction, match=r"'db_eu'.*'db_us'"):
+                call()
+    assert [result.backend for result in testing.run_all()] == ["eu"]
+
+
+def test_an_event_and_its_replay_reach_several_shards(subscriptions):
+    topic = dhara.Topic("signed.up", keep=60, backend="home")
+    dhara.on(topic)(sharded.work_once.using(backend="home"))
+    dhara.on(topic)(sharded.work_atomically)
+    for tenant in ("home:a", "us:a"):
+        dhara.publish(topic, tenant=tenant)
+    assert topics.replay(topic, work, since=60) == 2
+    assert sorted(shard for shard, _ in stored()) == ["home"] * 4 + ["us"] * 2
 
 
 def test_a_replay_delivers_each_event_in_its_own_shard(subscriptions):

@@ -12,6 +12,8 @@ pytestmark = pytest.mark.thorough
 
 #: A logger, a command's stored name, and a path that needs django-tenants.
 NOT_TRIED = {"django_dhara.redaction", "django_dhara.commands.clearsessions", "django_dhara.contrib.tenants.Tenant"}
+#: The changelog has an upgrade step for each of these.
+REMOVED = {"django_dhara.enqueue.AliasWarning"}
 
 
 def test_the_paths_and_imports_in_the_manual_still_work(checkout):
@@ -20,8 +22,8 @@ def test_the_paths_and_imports_in_the_manual_still_work(checkout):
     paths = set(re.findall(r"(?<![\w./])django_dhara(?:\.(?![DEIW]\d)\w+)+\b(?!\.yml)", manual))
     for module, names in re.findall(r"from (django_dhara[\w.]*) import ([\w, ]+)", manual):
         paths |= {f"{module}.{name.split()[0]}" for name in names.split(",")}
-    assert "django_dhara.enqueue.AliasWarning" in paths
-    for path in paths - NOT_TRIED:
+    assert paths >= REMOVED
+    for path in paths - NOT_TRIED - REMOVED:
         resolve_name(path)
 
 
