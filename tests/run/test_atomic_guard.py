@@ -74,7 +74,7 @@ def in_worker():
 
 @pytest.fixture
 def run(database, settings, django_db_blocker):
-    """Run a task that writes a row and calls `function`. Return its state, its errors and the rows of both databases."""
+    """Run a task that writes a row and calls `function`. Return its state, its errors and the numbers of rows."""
     database("other")
     Shelf.objects.create(code="a")
 

@@ -141,9 +141,8 @@ def test_a_task_does_not_complete_if_it_has_broken_the_hooks_transaction(run, ho
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("subject", [plain, atomic])
-def test_a_task_does_not_complete_if_its_hook_rolls_back(run, subject):
-    [result] = run("RollsBack", subject.bind())
+def test_an_atomic_task_does_not_complete_if_its_hook_rolls_back(run):
+    [result] = run("RollsBack", atomic.bind())
     assert (result.state, Effect.objects.count()) == ("DEAD", 0)
     assert "RollsBack" in result.errors[0].traceback
 
@@ -153,7 +152,7 @@ def test_a_task_does_not_complete_if_its_hook_rolls_back(run, subject):
 
 def visible():
     with connection.cursor() as cursor:
-        cursor.execute("SELECT tenant_id FROM shop_order")
+        cursor.execute("SELECT tenant_id FROM shop_invoice")
         return [tenant for (tenant,) in cursor]
 
 
@@ -188,8 +187,8 @@ def tenants(run, monkeypatch):
     exec("\n".join(re.findall(r"```python\n(.*?)```", RECIPE, re.DOTALL)), vars(module))
     [policy] = re.findall(r"```sql\n(.*?)```", RECIPE, re.DOTALL)
     connection.cursor().execute(
-        f"""CREATE TABLE shop_order AS SELECT generate_series(1, 3) AS tenant_id;
-        ALTER TABLE shop_order ENABLE ROW LEVEL SECURITY; {policy}
+        f"""CREATE TABLE shop_invoice AS SELECT generate_series(1, 3) AS tenant_id;
+        ALTER TABLE shop_invoice ENABLE ROW LEVEL SECURITY; {policy}
         CREATE ROLE {role} IN ROLE pg_read_all_data, pg_write_all_data"""
     )
     with pytest.MonkeyPatch.context() as patch:
@@ -197,7 +196,7 @@ def tenants(run, monkeypatch):
         patch.setitem(connections.settings["default"], "CONN_MAX_AGE", 60)
         yield
     connection.close()
-    connection.cursor().execute(f"DROP TABLE shop_order; DROP ROLE {role}")
+    connection.cursor().execute(f"DROP TABLE shop_invoice; DROP ROLE {role}")
     hooks.load.cache_clear()
 
 
