@@ -156,7 +156,8 @@ def test_positional_only_and_variadic_parameters(client):
     assert "multiple values" in errors_of(submit(client, edit_of(result), named='{"third": "2030-01-31"}'))[None]
 
 
-def test_a_management_command_takes_its_arguments_as_on_the_command_line(client):
+def test_a_management_command_takes_its_arguments_as_on_the_command_line(client, settings):
+    settings.DHARA = {"ADMIN_FUNCTIONS": ["by_hand.check"]}
     check = command("check", name="by_hand.check")
     assert new_task(submit(client, form_of(check), args="--tag models")).payload["args"] == ["--tag", "models"]
     assert "--nonsense" in errors_of(submit(client, form_of(check), args="--nonsense"))[None]
@@ -331,7 +332,7 @@ def test_an_edit_cannot_make_a_hidden_argument_visible(client, settings):
 def test_an_error_does_not_quote_a_hidden_argument(client, settings):
     check = command("check", name="by_hand.hidden")
     dead = a_task(State.DEAD, function=check.module_path, payload={"args": ["--secret"], "kwargs": {}})
-    settings.DHARA = {"REDACT": f"{__name__}.drop_first"}
+    settings.DHARA = {"REDACT": f"{__name__}.drop_first", "ADMIN_FUNCTIONS": ["by_hand.hidden"]}
     response = submit(client, edit_of(dead))
     assert errors_of(response) == {None: "The function does not accept these arguments (ArgumentsError)."}
     assert "secret" not in unescape(response.content.decode())

@@ -75,7 +75,8 @@ def test_a_redacted_value_is_neither_revealed_nor_overwritten(api, dead, setting
     assert b'4111"' not in response.content
 
 
-def test_an_error_quotes_no_argument_to_a_caller_who_may_not_read(api):
+def test_an_error_quotes_no_argument_to_a_caller_who_may_not_read(api, settings):
+    settings.DHARA = {"ADMIN_FUNCTIONS": ["correct.hidden"]}
     check = command("check", name="correct.hidden")
     dead = a_task(State.DEAD, function=check.module_path, payload={"args": ["--secret"], "kwargs": {}})
     assert "secret" in problem(correct(api, dead), 400)["detail"]

@@ -102,6 +102,10 @@ def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
             assert not changed, case
 
 
+#: `add_task` can stand in for these, so the route does not declare them; see tests/access/test_starts.py.
+TO_RUN = {"set_schedule": ("view_task", "enqueue_task")}
+
+
 @pytest.mark.parametrize("name", CALLS)
 def test_a_user_needs_each_of_the_permissions(site, name):
     needed = set(CALLS[name][4])
@@ -111,7 +115,7 @@ def test_a_user_needs_each_of_the_permissions(site, name):
         response, changed = tried(Api(client=client, **csrf(client)), name, site)
         problem(response, 403)
         assert not changed
-    client = a_session(*needed)
+    client = a_session(*needed, *TO_RUN.get(name, ()))
     response, changed = tried(Api(client=client, **csrf(client)), name, site)
     assert (response.status_code in (200, 201), bool(changed)) == (True, name in WRITES)
 
@@ -153,7 +157,7 @@ def test_the_api_asks_for_no_fewer_permissions_than_the_admin(db, name):
         for operation in methods.values()
         if operation["operationId"] == name
     ]
-    a_session(*(permission.removeprefix("dhara.") for permission in session))
+    a_session(*(permission.removeprefix("dhara.") for permission in session), *TO_RUN.get(name, ()))
     model, may = BUTTONS[name]
     assert may(admin.site.get_model_admin(model), SimpleNamespace(user=User.objects.get()))
 

@@ -64,8 +64,8 @@ FORMS = {
 DIFFERENCES = {
     # `add_task` covers every function, and `enqueue_task` only those of ADMIN_FUNCTIONS.
     **dict.fromkeys(("enqueue_task", "enqueue_tasks"), ({"enqueue_task", "view_task"}, {"add_task"})),
-    # A PUT may also replace a schedule.
-    "set_schedule": (set(), {"change_schedule"}),
+    # A PUT may also replace a schedule. The API accepts `add_task` in place of the permissions to run by hand.
+    "set_schedule": ({"enqueue_task", "view_task"}, {"change_schedule"}),
 }
 
 
