@@ -242,7 +242,8 @@ def _running_shard(alias: str) -> str:
 
 def _shard_in_transaction(alias: str) -> str:
     """Return the only shard on which a transaction is open. Those that a TestCase wraps around a test do not count."""
-    databases = [each.alias for each in connections.all(initialized_only=True) if each.atomic_blocks and is_open(each)]
+    used = connections.all(initialized_only=True)
+    databases = [connection.alias for connection in used if connection.atomic_blocks and is_open(connection)]
     found = {_shard_in_database(alias, database) for database in databases} - {""}
     return found.pop() if len(found) == 1 else ""
 

@@ -19,7 +19,8 @@ AT_START = {
     "admin": "entries registration",
     "checks": "settings",
     "conf": "cores default_backend options problems project routes shards values",
-    "database": "blocking direct link_sql locking notify ownership prepared sql views",
+    "database": "atomic_guard blocking connection_state direct link_sql locking notify ownership prepared sql "
+    "transactions views",
     "encoding": "annotations calls ids jsonb ordered payload stored_options restore snapshots tracebacks typed",
     "flows": "groups inputs operations tally",
     "mail": "checks options",
