@@ -171,6 +171,7 @@ def test_a_transaction_on_sqlite_always_counts(monkeypatch):
 
 @task(max_attempts=1)
 def enqueue_in_transaction(writes):
+    Note.objects.using("orders").create(text="as if committed")
     with written() if writes else transaction.atomic(using="orders"):
         Note.objects.using("orders").count()
         add.enqueue(1)
