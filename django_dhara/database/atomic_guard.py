@@ -61,18 +61,29 @@ class AtomicGuard:
         self.owner = _caller()
         self._connection: Any = None
         self._refusal: Discard | None = None
+        self._watched: list[Any] = []
 
     def __enter__(self) -> None:
-        self._token = _current.set(self)
+        self._outer, self._token = _current.get(), _current.set(self)
         for connection in connections.all(initialized_only=True):
-            _watch(connection)
+            self.watch(connection)
 
     def __exit__(self, cls: object, error: BaseException | None, traceback: object) -> None:
         _current.reset(self._token)
+        for connection in self._watched:
+            connection.execute_wrappers.remove(_inspect)
+            if self._outer is not None:  # that of the task in which this one has run inline
+                self._outer.watch(connection)
         if error is None and self._refusal is not None:
             raise self._refusal
         if error is None or isinstance(error, Exception):
             self._check_still_open()
+
+    def watch(self, connection: Any) -> None:
+        """Check a connection's statements until the function ends."""
+        if threading.get_ident() == self.owner[1] and _inspect not in connection.execute_wrappers:
+            connection.execute_wrappers.insert(0, _inspect)  # an `execute_wrapper()` block pops the last wrapper
+            self._watched.append(connection)
 
     def check(self, connection: Any, text: str) -> None:
         """Refuse a statement that the function may not send."""
@@ -141,12 +152,12 @@ def _caller() -> tuple[object, int]:
     return current_task.get(), threading.get_ident()
 
 
-def _watch(connection: Any, **kwargs: Any) -> None:
-    if _current.get() is not None and _inspect not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _inspect)  # an `execute_wrapper()` block pops the last wrapper
+def _watch_new(connection: Any, **kwargs: Any) -> None:
+    if (guard := _current.get()) is not None:
+        guard.watch(connection)
 
 
-connection_created.connect(_watch)
+connection_created.connect(_watch_new)
 
 
 @direct.may_bypass

@@ -198,6 +198,12 @@ def test_a_rate_of_another_database_may_be_used(run, other_queue):
     assert run(as_task, partial(api_calls.throttle, 1, backend="other")) == ("COMPLETED", [], 1, 0)
 
 
+def test_no_wrapper_is_left_to_slow_down_later_queries(run):
+    before = [*connection.execute_wrappers]
+    assert run(as_task, list, "run_all")[0] == "COMPLETED"
+    assert connection.execute_wrappers == before
+
+
 def is_refused(alias, statement):
     try:
         AtomicGuard("default", ()).check(type("Connection", (), {"alias": alias}), statement)
