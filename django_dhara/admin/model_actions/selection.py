@@ -85,12 +85,14 @@ class RowTask(NamedTuple):
         calls_by_shard: dict[str, list[Call]] = {}
         for call in calls:
             calls_by_shard.setdefault(routing.route([call])[0].task.backend, []).append(call)
+        row_tasks = {shard: self._replace(task=routing.on_shard(self.task, shard)) for shard in calls_by_shard}
         with ExitStack() as stack:  # commit only when every shard has accepted its tasks
-            batches = []
-            for shard, own_calls in calls_by_shard.items():
-                row_task = self._replace(task=routing.on_shard(self.task, shard))
+            for row_task in row_tasks.values():  # before the first write, after which another shard would be refused
                 stack.enter_context(row_task.atomic())
-                batches.append(row_task._enqueue_batch(iter([routing.assign(own_calls, shard)])))  # noqa: SLF001
+            batches = [
+                row_tasks[shard]._enqueue_batch(iter([routing.assign(own_calls, shard)]))  # noqa: SLF001
+                for shard, own_calls in calls_by_shard.items()
+            ]
         result = batches[0].result if len(batches) == 1 else None
         return Enqueued(result, len(calls), len(calls), sum(batch.duplicates for batch in batches))
 
