@@ -1,4 +1,4 @@
-"""Redacts task arguments with the function that is configured in `DHARA["REDACT"]`.
+"""Hides the secrets among a task's arguments, and whatever the function in `DHARA["REDACT"]` hides.
 
 All code that displays arguments uses this module. If the function cannot be imported, raises an exception or does not
 return a dict, the arguments are hidden and the reason is logged. The arguments are also hidden if the `DHARA` setting
@@ -15,11 +15,14 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from django_dhara.encoding.masking import MASK
 from django_dhara.conf import project
-from django_dhara.tasks import celery_hints, parameters, registry
+from django_dhara.tasks import celery_hints, parameters, registry, sensitive
 from django_dhara.telemetry import log_lines
 
 SHOWN_MAIL_FIELDS = ("subject", "to", "cc", "bcc")
+#: While this returns true, callers must reject searches by argument, because the results would reveal redacted values.
+is_redacting = project.is_redacting
 
 
 class DisplayedArguments(NamedTuple):
@@ -27,19 +30,10 @@ class DisplayedArguments(NamedTuple):
 
     #: The arguments as JSON text, or an empty string if they are hidden.
     text: str
-    #: True if the arguments were passed through `REDACT`, so they may differ from those that the task receives.
+    #: True if the arguments have secrets or were passed through `REDACT`, so they may differ from those that the task receives.
     is_redacted: bool = False
-    #: True if the `REDACT` function failed, in which case the arguments must not be shown at all.
+    #: True if the arguments could not be redacted, in which case the arguments must not be shown at all.
     is_hidden: bool = False
-
-
-def is_redacting() -> bool:
-    """Return whether redaction is enabled.
-
-    To be safe, redaction also counts as enabled if the `DHARA` setting may contain a misspelled `REDACT`. Callers must
-    reject searches by argument while redaction is enabled, because the results would reveal redacted values.
-    """
-    return bool(project.read_with_fallbacks().redact) or project.may_be_mistyped("REDACT")
 
 
 def mail_functions() -> tuple[str, ...]:
@@ -48,24 +42,35 @@ def mail_functions() -> tuple[str, ...]:
     return "djcelery_email_send_multiple", own_name or "djcelery_email.tasks.send_emails"
 
 
-def applies_to(function: str) -> bool:
-    """Return whether the arguments of this function are redacted."""
+def applies_to(function: str, text: str, layout: str | None = None) -> bool:
+    """Return whether these arguments need redacting. The text may be truncated."""
+    return _has_own_rules(function) or sensitive.may_have_secrets(registry.find(function), text, layout)
+
+
+def _has_own_rules(function: str) -> bool:
     return is_redacting() or function in mail_functions()
 
 
-def redact_arguments(function: str, text: str) -> DisplayedArguments:
+def hides_key(limit_name: str, value: str = "") -> bool:
+    """Return whether a limit's key must not be shown. It may be computed from any argument, so `REDACT` hides all."""
+    return is_redacting() or sensitive.is_secret_key(limit_name, value)
+
+
+def redact_arguments(function: str, text: str, layout: str | None = None) -> DisplayedArguments:
     """Redact the arguments of a task for display.
 
     Args:
         function: the dotted path of the task's function.
-        text: the payload as JSON text. If redaction is on, the text must not be truncated.
+        text: the payload as JSON text. If it needs redacting, it must not be truncated.
+        layout: the names that a task's positional arguments were stored under.
     """
-    if not applies_to(function):
-        return DisplayedArguments(text)
+    if not _has_own_rules(function):
+        return _hide_secrets(function, text, layout)
     try:
         shown = _apply_redaction(function, text) if is_redacting() else json.loads(text)
         if function in mail_functions():
             shown = {part: _summarize_mail(value) for part, value in shown.items()}
+        shown = sensitive.hide_secrets(registry.find(function), shown, layout, original=json.loads(text))
         return DisplayedArguments(json.dumps(shown, ensure_ascii=False), is_redacted=True)
     except Exception as error:  # noqa: BLE001 - the project's `REDACT` function can raise any exception
         # The exception's message and its frames' variables are left out, because they may hold a hidden value.
@@ -75,15 +80,25 @@ def redact_arguments(function: str, text: str) -> DisplayedArguments:
         return DisplayedArguments("", is_redacted=True, is_hidden=True)
 
 
-def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedArguments:
-    """Redact the arguments of an event, by applying `REDACT` once for each of its subscribers.
-
-    If there are no subscribers, the arguments are hidden, because `REDACT` must be called with a function path.
-    """
-    if not is_redacting():
+def _hide_secrets(function: str, text: str, layout: str | None) -> DisplayedArguments:
+    if not sensitive.may_have_secrets(task := registry.find(function), text, layout):
         return DisplayedArguments(text)
+    try:
+        shown = sensitive.hide_secrets(task, stored := json.loads(text), layout)
+    except (ValueError, RecursionError):  # PostgreSQL accepts JSON that Python cannot read
+        return DisplayedArguments("", is_redacted=True, is_hidden=True)
+    if shown == stored:
+        return DisplayedArguments(text)
+    return DisplayedArguments(json.dumps(shown, ensure_ascii=False), is_redacted=True)
+
+
+def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedArguments:
+    """Redact the arguments of an event, by the rules for each of its subscribers.
+
+    If there are no subscribers, `REDACT` hides the arguments, because it must be called with a function path.
+    """
     result = DisplayedArguments("", is_redacted=True, is_hidden=True)
-    for function in subscribers:
+    for function in [*subscribers] or [""] * (not is_redacting()):
         result = redact_arguments(function, text)
         if result.is_hidden:
             break
@@ -95,14 +110,14 @@ def _summarize_mail(value: Any) -> Any:
     """Hide all values but the subject and the recipients, which is what Dhara's own email backend shows."""
     if isinstance(value, dict):
         return {key: item if key in SHOWN_MAIL_FIELDS else _summarize_mail(item) for key, item in value.items()}
-    return [*map(_summarize_mail, value)] if isinstance(value, list) else "…"
+    return [*map(_summarize_mail, value)] if isinstance(value, list) else MASK
 
 
 def _apply_redaction(function: str, text: str) -> Any:
     # The arguments of Celery's built-in tasks contain nested calls to other tasks. `REDACT` would not recognize the
     # arguments of those calls, so hide everything.
     if function in celery_hints.BUILT_IN_TASKS:
-        return {"args": ["…"], "kwargs": {}}
+        return {"args": [MASK], "kwargs": {}}
     arguments = json.loads(text)
     keywords = set(arguments["kwargs"]) if _is_call(arguments) else None
     for name in function_names(function):
@@ -128,7 +143,7 @@ def _apply_to_positional_arguments(function: str, payload: dict[str, Any], keywo
     names = parameters.positional_names(task := registry.find(function))
     if len(payload["args"]) > len(names) and payload["kwargs"].keys() - keywords and not _takes_any(task):
         # The function has changed or is gone, so any of the arguments could be the secret.
-        payload["args"] = ["…"] * len(payload["args"])
+        payload["args"] = [MASK] * len(payload["args"])
     for position, name in enumerate(names[: len(payload["args"])]):
         if name in payload["kwargs"] and name not in keywords:
             payload["args"][position] = payload["kwargs"].pop(name)

@@ -17,7 +17,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TextIO
 
-from django_dhara.lifecycle.current import current_run
+from django_dhara.lifecycle.current import CurrentRun, current_run
 from django_dhara.logs import scrubbing
 from django_dhara.logs.capture import OutputCapture, is_handling_record
 
@@ -36,9 +36,9 @@ class Output(io.RawIOBase):
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._end, self._size = max_bytes, bytearray(), 0
         self.log = OutputCapture()
-        needs_whole_lines = scrubbing.is_configured() or scrubbing.is_configured("REDACT_LOGS")
-        run = current_run.get() if needs_whole_lines else None
-        self._scrubbers = [_Scrubber(self, run.claim.function) for _ in range(2)] if run else []
+        run = current_run.get()
+        has_rules = scrubbing.is_configured() or scrubbing.is_configured("REDACT_LOGS")
+        self._scrubbers = [_Scrubber(self, run) for _ in range(2)] if run and (has_rules or run.secrets) else []
         targets: list[Any] = [*self._scrubbers] or [self]
         streams = [
             io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True) for raw in targets
@@ -77,13 +77,13 @@ class Output(io.RawIOBase):
 
 
 class _Scrubber(io.RawIOBase):
-    """Collects whole lines of one stream, however it is flushed, and passes them through `SCRUB` to the output."""
+    """Collects whole lines of one stream, however it is flushed, and passes them to the output once they are scrubbed."""
 
     name = Output.name
 
-    def __init__(self, output: Output, function: str) -> None:
-        self._output, self._function, self._pending = output, function, bytearray()
-        self._is_too_long, self._keeps_long_lines = False, not scrubbing.is_configured()
+    def __init__(self, output: Output, run: CurrentRun) -> None:
+        self._output, self._run, self._pending = output, run, bytearray()
+        self._is_too_long, self._keeps_long_lines = False, not (scrubbing.is_configured() or run.secrets)
 
     def writable(self) -> bool:
         return True
@@ -110,7 +110,7 @@ class _Scrubber(io.RawIOBase):
             self._output.keep(ending.encode() if self._keeps_long_lines else notice)
             return
         line, self._pending = self._pending, bytearray()
-        text = scrubbing.scrub(self._function, line.removesuffix(b"\r").decode(errors="replace"))
+        text = scrubbing.scrub(self._run, line.removesuffix(b"\r").decode(errors="replace"))
         self._output.write((text + "\r" * line.endswith(b"\r") + ending).encode(errors="backslashreplace"))
 
 

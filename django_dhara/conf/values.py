@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import Field, field
@@ -29,6 +30,31 @@ def _parse_url(raw: Any) -> str:
         if not url or (parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isprintable()):
             return url
     raise ValueError("must be a URL that starts with https:// or http://")
+
+
+def dsn_field() -> Any:
+    """Return a field for a connection string. It may contain a password, so messages do not show its value."""
+    return field(default="", repr=False, metadata={"parse": parse_dsn})
+
+
+def parse_dsn(raw: Any) -> str:
+    """Check a connection string. The errors of libpq are left out, because they quote it."""
+    if not (dsn := _parse_string(raw)):
+        return dsn
+    from psycopg import ProgrammingError
+    from psycopg.conninfo import conninfo_to_dict
+
+    with suppress(ProgrammingError, UnicodeError):
+        parts = {name: str(value) for name, value in conninfo_to_dict(dsn).items()}
+        # After an unescaped @ or / in a password, libpq takes the rest for other parts, which its errors then quote.
+        hosts = [host for host in parts.get("host", "").split(",") if not host.startswith(("/", "@"))]
+        is_split = "@" in "".join(hosts) or re.match(r"\w+://[^/]*/[^?]*@", dsn)
+        if re.fullmatch(r"[\d, ]*", parts.get("port", "")) and not is_split:
+            return dsn
+    raise ValueError(
+        "must be a connection string such as 'host=db port=5432' or 'postgresql://user:password@db/name', in which "
+        "the special characters of the password are percent-encoded"
+    )
 
 
 def get_env(name: str, environ: Mapping[str, str] | None = None) -> str:

@@ -247,6 +247,30 @@ class Rebuilder:
         return self._stand_ins[original, path]
 
 
+def rewrite(error: BaseException, change: Callable[[Any], Any]) -> BaseException:
+    """Return a copy of an exception, with `change` applied to its message, its attributes and its causes."""
+    cls = type(error)
+    attributes: dict[str, Any] = {"args": ()}
+    with suppress(Exception):  # the class behaves in an unusual way, so the copy lacks its other attributes
+        attributes.update((name, change(value)) for name, value in _attributes(error, 0))
+    copy = _create(cls, attributes)
+    if copy is None or change(message := message_of(copy)) != message:
+        message = change(message_of(error))
+        members = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__str__": _stored_message}
+        attributes |= {"args": (message,), "_dhara_message": message}
+        copies = (_create(_extend(cls.__name__, base, members), attributes) for base in cls.__mro__)
+        copy = next((each for each in copies if each is not None), Exception(message))
+    for member in (vars(BaseException)[name] for name in ("__traceback__", "__suppress_context__")):
+        member.__set__(copy, member.__get__(error))
+    return copy
+
+
+def _extend(name: str, base: type, members: dict[str, Any]) -> type | None:
+    with suppress(Exception):  # the class cannot be extended, so the caller tries its base class
+        return type(name, (base,), members)
+    return None
+
+
 def is_lost(stored: dict[str, Any], copy: BaseException) -> bool:
     """Whether an `except` clause may name the original class, or its new name, and would miss the copy."""
     path = stored["classes"][0]

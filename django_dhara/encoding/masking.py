@@ -1,4 +1,4 @@
-"""Recognizes the names of secrets, and masks their values. `tasks/sensitive.py` finds the secrets of a call."""
+"""Recognizes the names of secrets, and masks their values in texts. `tasks/sensitive.py` finds a call's secrets."""
 
 from __future__ import annotations
 
@@ -10,37 +10,49 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import quote, quote_plus
 
-from django_dhara.encoding import exceptions
 from django_dhara.encoding.tracebacks import describe_exception
 
-#: What is shown in place of a hidden value.
+#: The placeholder for a hidden value.
 MASK = "…"
 #: A shorter secret is not masked inside a text, where it would match by accident.
 MIN_LENGTH = 6
 
-#: These words also count in the plural. "tokens" does not, because it usually is an amount.
-_WORDS = "password passwd passphrase secret credential authorization api_key access_key private_key access_token"
+#: These words also count in the plural. "token" alone does not, because "tokens" is usually an amount.
+_WORDS = (
+    *("password", "passwd", "passphrase", "secret", "credential", "authorization"),
+    *("api_key", "access_key", "private_key", "access_token", "api_token", "auth_token", "refresh_token"),
+)
 
 
-def _in_any_case(words: str) -> str:
+def _in_any_style(words: str) -> str:
     return re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", words).replace("_", "[-_ ]?")
 
 
-#: Finds the end of such a word in a name of any style, such as `newPassword`, `password1` or `X-API-Key`. Searches use
+#: Finds such a word in a name such as `newPassword`, `password1` or `X-API-Key`, but not in `secretary`. Searches use
 #: the same pattern in PostgreSQL.
-SECRET_NAME = re.compile(
-    f"(?:{_in_any_case(_WORDS.replace(' ', 's?|') + 's?|token')})(?:(?<=[a-z])(?![a-z])|(?![A-Za-z]))"
-)
+SECRET_NAME = re.compile(f"(?:{_in_any_style('s?|'.join([*_WORDS, 'token']))})(?:(?<=[a-z])(?![a-z])|(?![A-Za-z]))")
+
 _JSON_SCALAR = re.compile(r'"(?:[^"\\]|\\.)*+"?|-?\d[-+.\deE]*+')
+#: The marks with which Dhara and libraries such as pydantic shorten a text.
+_CUT = re.compile(r"((?:\n\[)?\.\.\.(?:\]\n)?|…)")
+#: The key in the message of `InstanceMissing`.
+_MISSING_KEY = re.compile(r"(?<= with the primary key ).{1,500}?(?= no longer exists)")
+#: Containers and exceptions that are nested more deeply are left out of a masked copy.
+_MAX_DEPTH = 50
 
 
 class Secrets:
-    """The secret values of a call. It is false if there are none."""
+    """The secret values of a call. It is false if the call has none.
 
-    def __init__(self, values: Iterable[Any] = ()) -> None:
-        self._has_values = bool(values := list(values))
-        texts = {spelling for text in _texts_in(values) for spelling in _spellings(text)}
-        self._texts = sorted(texts, key=len, reverse=True)
+    Args:
+        values: JSON values. Each string and number in them is a secret.
+        hides_keys: also mask the primary key where an error says that a row no longer exists.
+    """
+
+    def __init__(self, values: Iterable[Any] = (), *, hides_keys: bool = False) -> None:
+        values = list(values)
+        self._has_values, self._hides_keys = bool(values), hides_keys
+        self._texts = sorted({each for text in _texts_in(values) for each in _spellings(text)}, key=len, reverse=True)
 
     def __bool__(self) -> bool:
         return self._has_values
@@ -48,44 +60,70 @@ class Secrets:
     def mask(self, text: str) -> str:
         for secret in self._texts:
             text = text.replace(secret, MASK)
-        return text
+        if self._texts and len(parts := _CUT.split(text)) > 1:
+            for secret in self._texts:
+                _drop_beside_cuts(parts, secret)
+            text = "".join(parts)
+        return _MISSING_KEY.sub(MASK, text) if self._hides_keys else text
 
     def mask_json(self, text: str) -> str:
-        """Like `mask()`, but keep valid JSON valid."""
+        """Like `mask()`, but valid JSON stays valid."""
+        return text if self.mask(text) == text else _JSON_SCALAR.sub(self._mask_scalar, text)
 
-        def mask_scalar(match: re.Match[str]) -> str:
-            masked = self.mask(match[0])
-            return masked if masked == match[0] or masked.startswith('"') else f'"{MASK}"'
+    def _mask_scalar(self, match: re.Match[str]) -> str:
+        try:
+            value = json.loads(match[0]) if match[0].startswith('"') else match[0]
+        except ValueError:  # the JSON was truncated
+            return self.mask(match[0] + MASK)
+        return match[0] if (masked := self.mask(value)) == value else json.dumps(masked, ensure_ascii=False)
 
-        return text if self.mask(text) == text else _JSON_SCALAR.sub(mask_scalar, text)
+    def mask_value(self, value: Any) -> Any:
+        """Return a copy in which strings and exceptions are masked, also inside lists, tuples and dictionaries."""
+        return self._copy(value, {}, 0) if self._texts or self._hides_keys else value
 
-    def mask_value(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
-        """Return a copy in which the strings and exceptions are masked, also inside lists and dictionaries."""
-        cls, path = type(value), (*parents, id(value))
-        if id(value) in parents or len(parents) > 2 * exceptions.MAX_LEVELS:
-            return None
+    def _copy(self, value: Any, copies: dict[int, tuple[Any, Any]], depth: int) -> Any:
+        if issubclass(type(value), str):
+            return value if (masked := self.mask(str.__str__(value))) == value else masked
+        if id(value) not in copies:
+            copies[id(value)] = value, None  # this ends a cycle, and keeps the id from being reused
+            copies[id(value)] = value, self._copy_parts(value, copies, depth + 1) if depth < _MAX_DEPTH else None
+        return copies[id(value)][1]
+
+    def _copy_parts(self, value: Any, copies: dict[int, tuple[Any, Any]], depth: int) -> Any:
+        from django_dhara.encoding.exceptions import rewrite
+
+        cls = type(value)
         if cls is dict:
-            return {key: self.mask_value(item, path) for key, item in list(value.items())}
+            return {key: self._copy(item, copies, depth) for key, item in list(value.items())}
         if cls in (list, tuple):
-            return cls(self.mask_value(item, path) for item in value)
-        if issubclass(cls, BaseException) and self._is_in(describe_exception(value, max_bytes=2**31).traceback):
-            return exceptions.rewrite(value, lambda part: self.mask_value(part, path))
-        return self.mask(value) if issubclass(cls, str) and self._is_in(value) else value
+            return cls(self._copy(item, copies, depth) for item in value)
+        text = describe_exception(value, max_bytes=2**31).traceback if issubclass(cls, BaseException) else ""
+        return value if self.mask(text) == text else rewrite(value, lambda part: self._copy(part, copies, depth))
 
-    def _is_in(self, text: str) -> bool:
-        return any(secret in text for secret in self._texts)
+
+def _drop_beside_cuts(parts: list[str], secret: str) -> None:
+    """Remove the start of a secret before each cut, and its end after it. Every second part is the mark of a cut."""
+    for cut in range(1, len(parts), 2):
+        before, after = parts[cut - 1], parts[cut + 1]
+        start, end = before.find(secret[:MIN_LENGTH], -len(secret)), after.rfind(secret[-MIN_LENGTH:], 0, len(secret))
+        if start >= 0 and secret.startswith(before[start:]):
+            parts[cut - 1] = before[:start]
+        if end >= 0 and secret.endswith(after[: end + MIN_LENGTH]):
+            parts[cut + 1] = after[end + MIN_LENGTH :]
 
 
 def _texts_in(value: Any) -> Iterator[str]:
     if type(value) in (dict, list):
         for item in value.values() if type(value) is dict else value:
             yield from _texts_in(item)
-    elif type(value) in (str, int, float) and len(text := str(value)) >= MIN_LENGTH:
-        yield text
-        yield from (line.strip() for line in text.splitlines() if len(line.strip()) >= MIN_LENGTH)
+    elif type(value) in (str, int, float):
+        text = str(value)
+        # The credentials of a header such as "Bearer abc123" and the lines of a key file are also used alone.
+        texts = [text, re.sub(r"^(Bearer|Basic|Token) ", "", text), *map(str.strip, text.splitlines())]
         with suppress(ValueError):  # bytes are stored in base64
             if len(data := b64decode(text, validate=True)) >= MIN_LENGTH:
-                yield from (repr(data)[2:-1], data.decode(errors="replace"))
+                texts += [repr(data)[2:-1], data.decode(errors="replace")]
+        yield from (each for each in texts if len(each) >= MIN_LENGTH)
 
 
 def _spellings(text: str) -> set[str]:

@@ -10,11 +10,13 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache, wraps
 from time import time_ns
 from typing import Any
 
+from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.tracebacks import clean_text
 from django_dhara.lifecycle.current import CurrentRun, current_run
 from django_dhara.logs.scrubbing import is_scrubbing, scrub
@@ -33,6 +35,7 @@ _is_handling: ContextVar[bool] = ContextVar("dhara_is_handling_record", default=
 #: The process in which `install()` was called. A process that a function forks cannot reach the worker's buffers.
 _process: int | None = None
 _formatter = logging.Formatter()
+_UNMASKED_FIELDS = vars(logging.LogRecord("", 0, "", 0, "", (), None)).keys() - {"exc_info", "exc_text"}
 
 
 def install() -> None:
@@ -55,9 +58,11 @@ def _wrap_call_handlers() -> None:
         is_captured = _is_captured(run)
         token = _is_handling.set(True)
         try:
+            if run.secrets:
+                _mask_record(record, run.secrets)
             call_handlers(self, record)  # first, because a handler's filter may remove secrets from the record
             if is_captured and not _is_about_queue(record):
-                _add(run, record.levelname, record.name, scrub(run.claim.function, _format(record)))
+                _add(run, record.levelname, record.name, scrub(run, _format(record)))
         finally:
             _is_handling.reset(token)
 
@@ -65,6 +70,17 @@ def _wrap_call_handlers() -> None:
     wrapper: Any = call_handlers_and_capture
     wrapper.__code__ = wrapper.__code__.replace(co_filename=logging.__file__)
     logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]
+
+
+def _mask_record(record: logging.LogRecord, secrets: Secrets) -> None:
+    """Mask the message, the exception and the extra fields of a record, before any handler gets it."""
+    with suppress(Exception):  # the handlers report a record that cannot be formatted
+        if isinstance(record.msg, dict):
+            record.msg = secrets.mask_value(record.msg)
+        elif (masked := secrets.mask(message := record.getMessage())) != message:
+            record.msg, record.args = masked, ()
+    for name in vars(record).keys() - _UNMASKED_FIELDS:
+        setattr(record, name, secrets.mask_value(getattr(record, name)))
 
 
 def is_handling_record() -> bool:

@@ -1,14 +1,18 @@
-"""Passes the text that a run leaves behind through `DHARA["SCRUB"]`, before it is stored."""
+"""Masks the secrets in a text that a run leaves behind, and passes it through `DHARA["SCRUB"]` before it is stored."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar
+from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.utils.module_loading import import_string
 
 from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.logs.warn import WarnedRun
 
 #: True while the project's function runs. Anything that it logs or prints is not captured.
 is_scrubbing: ContextVar[bool] = ContextVar("dhara_is_scrubbing", default=False)
@@ -19,8 +23,9 @@ def is_configured(option: str = "SCRUB") -> bool:
     return isinstance(project, Mapping) and bool(project.get(option))
 
 
-def scrub(function: str, text: str) -> str:
+def scrub(run: WarnedRun, text: str) -> str:
     """Return the text to store. If the project's function fails, that is a notice, without any part of the text."""
+    function, text = run.claim.function, run.secrets.mask(text)
     if not text or not is_configured():
         return text
     token = is_scrubbing.set(True)

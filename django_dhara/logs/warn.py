@@ -13,6 +13,7 @@ from django_dhara.states import Failed, Outcome, State, TimedOut
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES, TaskWarning, WarningKind
 
 if TYPE_CHECKING:
+    from django_dhara.encoding.masking import Secrets
     from django_dhara.lifecycle import Claim
 
 
@@ -21,13 +22,15 @@ class WarnedRun(Protocol):
 
     @property
     def claim(self) -> Claim: ...
+    @property
+    def secrets(self) -> Secrets: ...
     def add_warning(self, warning: TaskWarning) -> None: ...
 
 
 def warn(kind: WarningKind, message: str, run: WarnedRun | None = None) -> None:
     """Add a warning to the task of a run, by default the current one. This does not wait for the database."""
     if run := run or current_run.get():
-        run.add_warning(new_warning(kind, scrub(run.claim.function, message)))
+        run.add_warning(new_warning(kind, scrub(run, message)))
 
 
 def warn_after_commit(run: WarnedRun, outcome: Outcome) -> None:

@@ -25,6 +25,7 @@ from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 
+from django_dhara.conf.values import parse_dsn
 from django_dhara.database.ownership import CONTRADICTION, Ownership, find_ownership
 from django_dhara.database.session import one_line, probe_sharing
 
@@ -81,9 +82,9 @@ def _ensure_connection(connection: BaseDatabaseWrapper) -> None:
 
 def _redirect_connection(connection: Any, dsn: str) -> None:
     try:
-        overrides = conninfo_to_dict(dsn)
-    except (psycopg.ProgrammingError, UnicodeEncodeError) as error:
-        raise CommandError(f"--dsn is not valid: {one_line(error)}") from None
+        overrides = conninfo_to_dict(parse_dsn(dsn))
+    except ValueError as error:
+        raise CommandError(f"--dsn is not valid: it {error}.") from None
     _close(connection)
     get_original_params = connection.get_connection_params
     connection.get_connection_params = lambda: {**get_original_params(), **overrides}

@@ -317,7 +317,7 @@ def announce_breaker(
 
 def breaker_log_fields(key: str) -> dict[str, Any]:
     name, value = split_key(key)
-    return {"limit": f"{name} for {'a hidden key' if redaction.is_redacting() else value}" if value else name}
+    return {"limit": f"{name} for {'a hidden key' if redaction.hides_key(name, value) else value}" if value else name}
 
 
 def announce_given_up(backend: type, database: str, ids: list[UUID]) -> None:

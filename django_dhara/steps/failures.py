@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.tracebacks import clean_text, message_of
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.records import Record
@@ -39,9 +40,10 @@ def is_failure(record: Record) -> bool:
     return record.kind is StepKind.STEP and record.state is StepState.FAILED
 
 
-def to_record(name: str, error: BaseException, details: dict[str, Any]) -> Record:
-    """Return the record of a failure. The details hold all that a replay needs."""
-    text = clean_text(f"{type(error).__name__}: {message_of(error)}".removesuffix(": "), max_bytes=MAX_TEXT_BYTES)
+def to_record(name: str, error: BaseException, details: dict[str, Any], secrets: Secrets) -> Record:
+    """Return the record of a failure. The details hold all that a replay needs, so they are not masked."""
+    message = secrets.mask(message_of(error))
+    text = clean_text(f"{type(error).__name__}: {message}".removesuffix(": "), max_bytes=MAX_TEXT_BYTES)
     return Record(StepKind.STEP, name, StepState.FAILED, json.dumps(text, ensure_ascii=False), to_note(details))
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from inspect import Signature
+from functools import partial
+from inspect import Parameter, Signature
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from django_dhara.tasks.sensitive import is_secret_parameter
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks.parameters import parameters_of
@@ -52,7 +54,7 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     try:
         cached.signature.bind(*context, *args, **kwargs)
     except TypeError as error:
-        displayed_signature = cached.signature.replace(parameters=parameters_of(task))
+        displayed_signature = cached.signature.replace(parameters=[*map(partial(_shown, task), parameters_of(task))])
         hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, displayed_signature) else ""
         raise ArgumentsError(f"{task.module_path}{displayed_signature}: {error}.{hint}") from None
     if check := value_checks.get(task.func):
@@ -60,6 +62,11 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
             check(args, kwargs)
     elif len(cached.forms) < MAX_FORMS:
         cached.forms.add(form)
+
+
+def _shown(task: DjangoTask, parameter: Parameter) -> Parameter:
+    is_hidden = parameter.default not in (None, parameter.empty) if is_secret_parameter(task, parameter.name) else False
+    return parameter.replace(default=...) if is_hidden else parameter
 
 
 #: Options of django_dhara and Celery that are often passed to `enqueue()` by mistake.

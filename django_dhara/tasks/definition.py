@@ -13,6 +13,8 @@ from uuid import UUID
 from django.apps import apps
 from django.utils.module_loading import import_string
 
+from django_dhara.encoding.typed import to_plain
+from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
@@ -287,6 +289,10 @@ class Call(Generic[R]):
     private: str = field(default="", repr=False, kw_only=True)
     # Whether `bind()` has copied the arguments already.
     _is_bound: bool = field(default=False, init=False, repr=False, compare=False)
+
+    def __repr__(self) -> str:
+        shown = hide_secrets(self.task, {"args": [*map(to_plain, self.args)], "kwargs": to_plain({**self.kwargs})})
+        return f"Call(task={self.task!r}, args={tuple(shown['args'])!r}, kwargs={shown['kwargs']!r})"
 
 
 @overload

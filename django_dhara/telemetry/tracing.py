@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from typing import Any, Protocol
 from uuid import UUID
 
+from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.payload import OWN_KEYS, TRACE_KEY
 from django_dhara.states import Outcome
 from django_dhara.telemetry import log_lines
@@ -58,6 +59,8 @@ class TracedRun(Protocol):
 
     @property
     def claim(self) -> ClaimedTask: ...
+    @property
+    def secrets(self) -> Secrets: ...
 
 
 class Tracer(Protocol):

@@ -16,6 +16,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django_dhara.run.announcements import clear_locals
 from django_dhara.conf import Options
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Claim, Ending
@@ -161,6 +162,8 @@ class ClaimedRuns:
 
     def _on_ended(self, run: Run) -> None:
         """Called by an executor, on its own thread."""
+        if run.exception is not None and run.secrets:
+            clear_locals(run.exception)  # error reports would show them
         exception = None if run.exception is None else HeldException(run.exception)
         run.exception = None
         self._inbox.append((run, Phase.ACTIVE, run.outcome, exception))

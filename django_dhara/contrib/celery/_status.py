@@ -9,6 +9,7 @@ from itertools import takewhile
 from traceback import format_exception_only
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django_dhara.lifecycle.current import current_run
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _options, _order, _state, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
@@ -122,7 +123,7 @@ def _decode_result(result: TaskResult) -> Any:
 
 def build_error_note(error: BaseException) -> dict[str, Any] | None:
     """Return the data needed to restore the exception's `args`, or None if `args` contains only the message."""
-    if is_redacting():  # the exception's `args` may contain task arguments that its message omits
+    if _hides_arguments():  # the exception's `args` may contain task arguments that its message omits
         return None
     with suppress(Exception):  # a custom `__str__` or `__repr__` may raise; the message is stored separately
         text = str(error)
@@ -139,10 +140,14 @@ def describe_retry(error: BaseException, *, is_private: bool) -> list[Any]:
     """Return the class and the `args` of the error that has caused a retry, for the metadata of its new row."""
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     with suppress(Exception):  # they may be too large, or a custom `__repr__` may raise
-        args = [] if is_private or is_redacting() else [*map(_encode_or_repr, error.args)]
+        args = [] if is_private or _hides_arguments() else [*map(_encode_or_repr, error.args)]
         payload.encode_value(args, "args", max_bytes=4096)
         return [path, args]
     return [path, []]
+
+
+def _hides_arguments() -> bool:
+    return is_redacting() or bool((run := current_run.get()) and run.secrets)
 
 
 def _encode_or_repr(value: object) -> Any:

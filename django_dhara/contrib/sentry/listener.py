@@ -14,11 +14,13 @@ from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from typing import Any
+from weakref import ref
 
 import sentry_sdk
 from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
 from sentry_sdk.types import Event, Hint
 
+from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara import signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
@@ -47,11 +49,16 @@ _installed_processors: list[Any] = []
 @contextmanager
 def _isolate_run(run: tracing.TracedRun) -> Iterator[None]:
     with isolate(run.claim.function, {"task id": str(run.claim.id), "attempt": run.claim.attempt}) as scope:
+        scope.add_event_processor(partial(_mask_event, ref(run)))  # the run refers to the scope, so avoid a cycle
         yield
     if run.exception is not None:
         if not arguments.may_send_arguments(sentry_sdk.get_client().options):
             scope.clear_breadcrumbs()  # they can quote the arguments, as in a log line or a Redis key
         run.error_scope = scope
+
+
+def _mask_event(run: ref[tracing.TracedRun], event: Event, hint: Hint) -> Event:
+    return current.secrets.mask_value(event) if (current := run()) else event
 
 
 @contextmanager
@@ -176,5 +183,5 @@ def _build_context(result: Any, log_fields: Any, *, include_arguments: bool) -> 
         "traceback": result.errors[-1].traceback if result.errors else "",
     }
     if include_arguments:
-        context |= {"args": to_plain(result.args), "kwargs": to_plain(result.kwargs)}
+        context |= hide_secrets(result.task, {"args": to_plain(result.args), "kwargs": to_plain(result.kwargs)})
     return context
