@@ -8,7 +8,9 @@ from types import TracebackType
 from typing import Any
 
 from django.apps import AppConfig
+from django.apps import apps as global_apps
 from django.conf import settings
+from django.db import router
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.conf.default_backend import provide_backend
@@ -28,7 +30,7 @@ class DharaConfig(AppConfig):
         _wait_for_fix_on_load_error()
 
     def ready(self) -> None:
-        from django.db.models.signals import pre_migrate
+        from django.db.models.signals import post_migrate, pre_migrate
 
         from django_dhara import checks
         from django_dhara.conf import project
@@ -36,6 +38,7 @@ class DharaConfig(AppConfig):
         from django_dhara.telemetry import counters, log_receivers
 
         pre_migrate.connect(_guard_going_back, sender=self)
+        post_migrate.connect(_redact_admin_log, sender=self)
         checks.install()
         mail_checks.install()
         log_receivers.install()
@@ -52,6 +55,21 @@ def _guard_going_back(using: str, plan: Any = None, **kwargs: Any) -> None:
     backwards = [migration for migration, is_backwards in plan or () if is_backwards]
     migration_history.refuse_to_unapply_dependents(backwards)
     migration_history.refuse_to_leave_tasks_to_version_1(backwards, using)
+
+
+def _redact_admin_log(using: str, apps: Any = None, **kwargs: Any) -> None:
+    """Up to table format 6, the entries of bulk changes quote arguments, and Django's *Recent actions* shows them."""
+    try:
+        entries = (apps or global_apps).get_model("admin", "LogEntry").objects.using(using)
+    except LookupError:  # the admin is not installed, or not migrated yet
+        return
+    if router.allow_migrate_model(using, entries.model):
+        from django_dhara.search import redact
+
+        for entry in entries.filter(content_type__app_label="dhara", content_type__model="bulkchange"):
+            verb, space, text = entry.object_repr.partition(" ")
+            if (redacted := redact(text, always=True)) != text:
+                entries.filter(pk=entry.pk).update(object_repr=f"{verb}{space}{redacted}"[:200])
 
 
 def _opt_out_of_query_caches() -> None:

@@ -1,12 +1,13 @@
 """The history of a task's corrections: who changed which arguments, and when.
 
 The entries are kept in the task's metadata. The old and new values are kept apart from them, in the private part of the
-payload, so that they are erased with the arguments. A value that `REDACT` hides is not stored at all.
+payload, so that they are erased with the arguments. A hidden value is not stored at all.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -19,11 +20,12 @@ from django_dhara.access import redaction
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.encoding import private, stored_options
 from django_dhara.encoding.jsonb import compact
+from django_dhara.encoding.masking import SECRET_NAME
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.humanize import truncate_name
 from django_dhara.models import Task
 from django_dhara.steps import path
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, sensitive
 
 #: The key of the entries among the task's options; see `stored_options`.
 KEY = stored_options.CORRECTIONS
@@ -64,11 +66,9 @@ def read_corrections(alias: str, task_id: UUID, options: Any) -> list[Correction
     columns = "function", "enqueued_at", Cast("payload", TextField()), f"metadata__{OPTIONS_KEY}__{KEY}"
     corrections = []
     for function, enqueued_at, text, entries in Task.objects.using(alias).filter(pk=task_id).values_list(*columns):
-        values, shown = read_values(text), _shown_parameters(function, text)
+        values, may_show = read_values(text), _may_show(function, text)
         for entry in entries or ():
-            # A value that was stored before `REDACT` was set has never been checked, so it stays hidden.
-            stored = values.get(entry["at"], {}) if shown is None or entry.get("redacted") else {}
-            pairs = {name: pair for name, pair in stored.items() if shown is None or name in shown}
+            pairs = {name: pair for name, pair in values.get(entry["at"], {}).items() if may_show(name, pair, entry)}
             changes = {name: pairs.get(name) for name in entry["changed"]}
             corrections.append(Correction(datetime.fromisoformat(entry["at"]), entry["by"], changes, entry["removed"]))
         # A copy has the metadata of its original, but not its history.
@@ -80,11 +80,17 @@ def read_values(text: str) -> dict[str, Any]:
     return {at: values for at, values in json.loads(private.read(text) or "{}").items() if at != path.KEY}
 
 
-def _shown_parameters(function: str, text: str) -> set[str] | None:
-    """Return the parameters that `REDACT` shows today, or None if nothing is redacted."""
-    if not redaction.is_redacting():
-        return None
+def _may_show(function: str, text: str) -> Callable[[str, Any, Any], bool]:
+    """Return a function that checks the values of an entry by today's rules. Table format 6 has stored secrets."""
+    task, is_redacting, arguments = registry.find(function), redaction.is_redacting(), {}
     with suppress(ValueError):
-        if task := registry.find(function):
-            return {name for name, each in StoredCall(task, function, text).arguments.items() if not each.is_redacted}
-    return set()
+        arguments = StoredCall(task, function, text).arguments if task else {}
+
+    def may_show(name: str, pair: Any, entry: Any) -> bool:
+        argument = arguments.get(name)
+        if is_redacting and not (argument and entry.get("redacted")):  # `REDACT` has not checked these values
+            return False
+        has_secret_key = any(value and '":' in value and SECRET_NAME.search(value) for value in pair)
+        return not (has_secret_key or (argument and argument.is_redacted) or sensitive.is_secret_parameter(task, name))
+
+    return may_show

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
+from django_dhara.encoding.masking import MASK
 from django_dhara.flows import explain
 from django_dhara.humanize import isolate_name
 from django_dhara.limits.capacity import Capacities
@@ -21,7 +22,7 @@ from django_dhara.models import Task
 from django_dhara.states import EXPIRED, REPLACED, State
 
 #: The placeholder for text that must not be shown.
-HIDDEN = "…"
+HIDDEN = MASK
 #: The timeout, in seconds, for the queries that determine what a task is waiting for.
 TIMEOUT_SECONDS = 1.5
 
@@ -61,7 +62,7 @@ def outages(alias: str, tasks: Iterable[Task]) -> dict[UUID, tuple[str, Outage]]
 def limit_keys(task: Task) -> list[tuple[str, str]]:
     """Return a (name, key) pair for each of the task's limits. The key is empty if the limit has no `per` option."""
     pairs = map(split_key, split_line(task.line or ""))
-    return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in pairs]
+    return [(name, HIDDEN if value and redaction.hides_key(name, value) else value) for name, value in pairs]
 
 
 def visible_reason(task: Task) -> str | None:

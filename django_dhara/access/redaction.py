@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from django_dhara.encoding.masking import MASK
 from django_dhara.conf import project
+from django_dhara.encoding.masking import MASK
 from django_dhara.tasks import celery_hints, parameters, registry, sensitive
 from django_dhara.telemetry import log_lines
 

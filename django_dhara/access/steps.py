@@ -1,7 +1,7 @@
 """Reads a task's steps for display in the admin and the API.
 
 A step's value or a message can contain any argument of the task, in a form that `REDACT` would not recognize. So all
-values are hidden if redaction is enabled.
+values are hidden if `REDACT` is set. Otherwise, only secrets are masked.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from django.db.models import Func, IntegerField, TextField
 from django.db.models.functions import Left, Length
 
 from django_dhara.access import logs, redaction
+from django_dhara.access.stored_secrets import load_secrets
 from django_dhara.commands.definition import is_command
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
@@ -99,7 +100,18 @@ def read_steps(
     for row in page:
         if hides_output and row.text and row.state == StepState.DONE and any(map(is_command, row.functions)):
             row.text, row.size = json.dumps("(The output of a command is shown only with its own task.)"), 0
+    _mask_values(alias, task, [row for row in page if row.text and row.kind != StepKind.EACH and not is_redacting])
     return [_to_displayed(row, length, is_redacting=is_redacting) for row in page]
+
+
+def _mask_values(alias: str, task: UUID, rows: list[Any]) -> None:
+    """Mask the secrets of the task, and those of the tasks that each step has called."""
+    owners = [[task, *map(UUID, _QUOTED_ID.findall(row.first_tasks or ""))] for row in rows]
+    secrets = load_secrets(alias, {id_ for ids in owners for id_ in ids})
+    for row, ids in zip(rows, owners, strict=True):
+        for id_ in ids:
+            masked = secrets[id_].mask_json(row.text)
+            row.text, row.size = masked, row.size and row.size - len(row.text) + len(masked)
 
 
 def _to_displayed(row: Any, length: int, *, is_redacting: bool) -> DisplayedStep:

@@ -25,7 +25,7 @@ from django_dhara.encoding.json_reader import convert_value
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.restore import restore
 from django_dhara.errors import ArgumentsError, DharaError, PayloadError
-from django_dhara.tasks import Call, parameters, positions
+from django_dhara.tasks import Call, parameters, positions, sensitive
 from django_dhara.tasks.after import MARK
 from django_dhara.tasks.routing import OtherShardError
 
@@ -96,14 +96,15 @@ class StoredCall:
         self, task: Any, function: str, text: str, *, keeps_results: bool = False, metadata: Any = None
     ) -> None:
         self.encoded = encoded = payload.read(text)
+        layout = stored_options.layout(metadata)
         #: The parameters whose positional arguments cannot be told apart any more, and have to be given again.
-        self.unplaced = (unplaced := _find_unplaced(task, encoded, stored_options.layout(metadata))) or []
+        self.unplaced = (unplaced := _find_unplaced(task, encoded, layout)) or []
         args = encoded.args if unplaced is None else []
         self.task, self.positional_count = task, len(args or self.unplaced)
         values, unmatched = _by_parameter(task, args, encoded.kwargs)
         types = encoded.types or payload.Types([], {})
         notes = _by_parameter(task, types.args[: len(args)], types.kwargs)[0]
-        self._shown = _shown_values(task, function, encoded)
+        self._shown = _shown_values(task, function, encoded, layout)
         self._parameters = {parameter.name: parameter for parameter in parameters.parameters_of(task)}
         arguments = {
             name: StoredArgument(value, notes.get(name), _differ(value, shown := self._shown.get(name, MISSING)), shown)
@@ -135,10 +136,16 @@ class StoredCall:
         if stored and stored.is_redacted and _drops_hidden_part(value, stored.value, stored.shown):
             remedy = "Give those parts too, or use revive() in Python."
             raise InvalidEdit(f"A value replaces the whole argument, parts of which are not shown. {remedy}", name)
+        given = value
+        if stored and stored.is_redacted and not redaction.is_redacting():
+            value = sensitive.restore_secrets(value, stored.value, stored.shown)
         try:
             return convert_argument(value, self._parameters[name], annotation, stored, needs_all_fields=True)
         except PayloadError as error:
-            raise InvalidEdit(str(error).removeprefix(f"{name}: "), name) from None
+            detail = (
+                str(error).removeprefix(f"{name}: ") if value == given else "The value does not fit this parameter."
+            )
+            raise InvalidEdit(detail, name) from None
 
     def check_kept_fields(self, given: Call, converted: Call) -> None:
         """Raise PayloadError if converting a call that replaces this one has changed fields that were sent back."""
@@ -292,9 +299,9 @@ def _find_unplaced(task: Any, call: payload.Encoded, layout: str | None = None) 
     return None if takes_more or len(call.args) <= len(left) else left
 
 
-def _shown_values(task: Any, function: str, call: payload.Encoded) -> dict[str, Any]:
+def _shown_values(task: Any, function: str, call: payload.Encoded, layout: str | None = None) -> dict[str, Any]:
     """Return the arguments that the admin shows for a call, after redaction."""
-    shown = redaction.redact_arguments(function, compact({"args": call.args, "kwargs": call.kwargs}))
+    shown = redaction.redact_arguments(function, compact({"args": call.args, "kwargs": call.kwargs}), layout)
     match json.loads(shown.text or "null"):
         case {"args": list(args), "kwargs": dict(kwargs)}:
             # If REDACT has added or removed positional arguments, none of them can be matched with its parameter.

@@ -18,10 +18,12 @@ from django.utils.translation import gettext as _
 
 from django_dhara.access import redaction
 from django_dhara.access.columns import displayed_text
+from django_dhara.access.stored_secrets import LAYOUT
 from django_dhara.admin import databases, links
 from django_dhara.admin.task_page import json_tree
 from django_dhara.admin.text import NAME_LENGTH, format_name, visible
 from django_dhara.encoding import stored_options
+from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.objects import Reference, find_references
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.humanize import truncate_name
@@ -29,6 +31,7 @@ from django_dhara.models import Task
 from django_dhara.operate.handlers import FailureHandlers
 from django_dhara.tasks import parameters, registry
 from django_dhara.tasks.after import MARK
+from django_dhara.tasks.sensitive import find_secrets
 from django_dhara.telemetry import log_lines
 
 #: The number of characters to show of one value, and of all arguments together.
@@ -56,8 +59,10 @@ class ShownCall(NamedTuple):
     function: str
     #: None if the arguments are hidden, erased, too large or invalid.
     arguments: list[Argument] | None = None
-    #: The first model instances among the arguments, except for those that `REDACT` has changed.
+    #: The first model instances among the arguments, except for those that are hidden.
     objects: tuple[Reference, ...] = ()
+    #: For masking other texts of the task. None if its arguments could not be read.
+    secrets: Secrets | None = None
 
     def __str__(self) -> str:
         return f"{self.name}({self.arguments_text})"
@@ -117,7 +122,7 @@ def load_calls(alias: str, ids: Iterable[UUID | str]) -> dict[UUID, ShownCall]:
     notes = Case(When(LessThanOrEqual(size_so_far, MAX_BYTES), then=KeyTextTransform("types", "payload")))
     try:
         with databases.time_limit(alias, TIMEOUT_SECONDS):
-            rows = list(tasks.values_list("id", "function", text, notes))
+            rows = list(tasks.values_list("id", "function", text, notes, LAYOUT))
     except (databases.TooSlow, DatabaseError):  # one damaged row must not break the whole list
         log_lines.ARGUMENTS_NOT_READ.log_throttled(alias, exc_info=True)
         return {id_: ShownCall(function) for id_, function in tasks.values_list("id", "function")}
@@ -136,13 +141,14 @@ def show_handlers(alias: str, handlers: FailureHandlers) -> FailureHandlers:
     return handlers._replace(tasks=tasks)
 
 
-def _redact(function: str, text: str | None, notes: str | None = None) -> ShownCall:
-    shown = redaction.redact_arguments(function, text).text if text else ""
+def _redact(function: str, text: str | None, notes: str | None, layout: str | None) -> ShownCall:
+    shown = redaction.redact_arguments(function, text, layout).text if text else ""
     objects = _find_objects(shown, notes)
     if objects and shown is not text:
         stored = set(_find_objects(text or "", notes))
         objects = [reference for reference in objects if reference in stored]
-    return ShownCall(function, name_arguments(function, shown, text or ""), tuple(objects))
+    secrets = find_secrets(registry.find(function), text or "", layout)
+    return ShownCall(function, name_arguments(function, shown, text or ""), tuple(objects), secrets)
 
 
 def _find_objects(text: str, notes: str | None) -> list[Reference]:

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django.http import HttpRequest
 
+from django_dhara import search
 from django_dhara.api import decision, filters, schemas, scope
 from django_dhara.api.access import CANCEL, CHANGE, RETRY, RUN_NOW, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem, unavailable_error
@@ -62,7 +63,9 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
     arguments = selection.model_dump(include={"spread", "subtasks", "accept_changes"}, exclude_none=True)
     with scope.time_limited_transaction(alias):
         change = bulk.create(alias, verb, task_search, arguments, reason="By the API", user_name=caller.name)
-    log_lines.API_BULK_BEGUN.log(caller=caller.name, change_id=change.pk, verb=verb, search=change.search)
+    log_lines.API_BULK_BEGUN.log(
+        caller=caller.name, change_id=change.pk, verb=verb, search=search.redact(change.search)
+    )
     return _run_step(alias, change, caller)
 
 
@@ -152,7 +155,7 @@ def _serialize_change(change: BulkChange) -> schemas.Change:
     return schemas.Change(
         id=change.pk,
         verb="retry" if change.verb == "revive" else change.verb,
-        search=change.search,
+        search=search.redact(change.search),
         counts=counts,
         spread=change.spread,
         more=change.finished_at is None and change.stopped_at is None,

@@ -79,7 +79,7 @@ class Event(BaseModel):
     published_at: Timestamp
     kept_until: Timestamp
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, as redacted by DHARA["REDACT"]. Null if not stored, hidden or unreadable.'
+        description="The arguments, without secrets and redacted values. Null if not stored, hidden or unreadable."
     )
     parent_id: UUID | None = Field(description="The id of the task that published this event.")
     tasks: list[SubscriberTask]

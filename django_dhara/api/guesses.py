@@ -6,6 +6,7 @@ A request that reuses an idempotency key succeeds only if it has the same argume
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from django_dhara.access import redaction
 from django_dhara.api import decision
@@ -31,9 +32,9 @@ FROM unnest(%(position)s::int[], %(function)s::text[], %(key)s::text[]) AS given
 ORDER BY position"""
 
 
-def count_conflict(database: str, task: object) -> None:
-    if redaction.is_redacting():
-        sql.on(database)(_COUNT, {"id": task})
+def count_conflict(database: str, row: Any) -> None:
+    if redaction.redact_arguments(row.function, row.payload_text, row.layout).is_redacted:
+        sql.on(database)(_COUNT, {"id": row.id})
 
 
 def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
@@ -44,7 +45,8 @@ def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
         field: the field of the key, with `{}` for the position of its call.
     """
     given = {position: key for position, call in enumerate(calls) if (key := getattr(call.task, "idempotency_key", ""))}
-    if not (given and (caller.queues or redaction.is_redacting())):
+    hidden = {position for position in given if _has_hidden_arguments(calls[position])}
+    if not (given and (caller.queues or hidden)):
         return
     options = backend_of(calls[0].task).settings
     scope_at = {position: scopes.caller_scope(calls[position].task, options) for position in given}
@@ -59,9 +61,13 @@ def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
         if not scopes.is_in(scope_at[position], stored_key, metadata):
             continue
         decision.require(caller, queue, key_conflict_error(field.format(position)))
-        if conflicts >= MAX_CONFLICTS and redaction.is_redacting():
+        if conflicts >= MAX_CONFLICTS and position in hidden:
             detail = "A task with this key exists, and the key was sent with other arguments too often."
             raise Problem("idempotency-conflict", detail, field=field.format(position))
+
+
+def _has_hidden_arguments(call: Call) -> bool:
+    return redaction.applies_to(call.task.module_path, repr((call.args, call.kwargs)))
 
 
 def key_conflict_error(field: str) -> Problem:

@@ -20,7 +20,7 @@ from django_dhara.api.schemas import (
 from django_dhara.stats.limits import Status
 from django_dhara.tasks.limits import MAX_NUMBER
 
-_KEY_DESCRIPTION = 'The value of `per`; empty if the limit has no `per`. Null while DHARA["REDACT"] is set.'
+_KEY_DESCRIPTION = "The value of `per`; empty if the limit has no `per`. Null if it is a secret, or with `REDACT`."
 
 
 class LimitQuery(BackendQuery):

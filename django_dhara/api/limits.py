@@ -108,8 +108,10 @@ def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schem
 def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its permits, and the waiting tasks."""
     subject = _limit_subject(request, name, query)
-    if subject.value and redaction.is_redacting():
-        raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Omit `key`.", field="key")
+    if subject.value and redaction.hides_key(name, subject.value):
+        raise Problem(
+            "invalid", "The keys of this limit are redacted, so they cannot be looked up. Omit `key`.", field="key"
+        )
     max_tasks = limit_stats.TASKS if get_caller(request).has_access(VIEW_TASKS) else 0
     with _read_transaction(subject.database) as execute:
         detail = limit_stats.read_limit_detail(
@@ -120,13 +122,13 @@ def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -
     return limit_schemas.LimitDetail(
         **_limit_fields(request, detail.limit),
         keys=[
-            limit_schemas.LimitKey(key=limit_stats.redact_key_value(key.value), **_usage_fields(request, key))
+            limit_schemas.LimitKey(key=limit_stats.redact_key_value(name, key.value), **_usage_fields(request, key))
             for key in detail.keys
         ],
         key_count=detail.key_count,
         more_keys=detail.has_more_keys,
-        holders=[*map(_serialize_task, detail.holders)],
-        waiters=[*map(_serialize_task, detail.waiters)],
+        holders=[_serialize_task(name, task) for task in detail.holders],
+        waiters=[_serialize_task(name, task) for task in detail.waiters],
     )
 
 
@@ -225,8 +227,8 @@ def _usage_fields(request: HttpRequest, key: limit_stats.KeyState) -> dict[str, 
     }
 
 
-def _serialize_task(task: limit_stats.TaskUnderLimit) -> limit_schemas.LimitedTask:
-    key = limit_stats.redact_key_value(task.value)
+def _serialize_task(name: str, task: limit_stats.TaskUnderLimit) -> limit_schemas.LimitedTask:
+    key = limit_stats.redact_key_value(name, task.value)
     return limit_schemas.LimitedTask(
         id=task.id, type=task.function, queue=task.queue, key=key, since=task.since, worker_id=task.worker_id
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from uuid import UUID
 
 from django.http import HttpRequest
@@ -12,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from django_dhara import models
 from django_dhara.access import logs
+from django_dhara.access.stored_secrets import secrets_of
 from django_dhara.api import decision, scope, tasks
 from django_dhara.api.access import VIEW_LOGS, get_caller
 from django_dhara.api.problems import Problem
@@ -75,10 +75,14 @@ def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Lo
     with scope.time_limited_transaction(alias):
         function = models.Task.objects.using(alias).filter(id=task_id).values_list("function", flat=True).first()
         rows = logs.list_logs(alias, task_id, with_lines=True)
+        secrets = secrets_of(alias, task_id)
         decision.require_tasks(caller, alias, [task_id], not_found)
     if function is None:
         raise not_found
-    cut = partial(hide_other_queues, alias=alias, caller=caller)
+
+    def cut(text: str) -> str:
+        return secrets.mask(hide_other_queues(text, alias, caller))
+
     found = [_serialize(function, row, query.after, cut) for row in rows if query.run in (None, row.lease)]
     return Logs(logs=found)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
 from django_dhara import cron, every
+from django_dhara.access import redaction
 from django_dhara.access.stored_call import has_placeholder
 from django_dhara.api import enqueue, schedule_schemas, serializers
 from django_dhara.api.access import Caller
@@ -18,6 +20,7 @@ from django_dhara.schedules.define import Definition, build_definition
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.recurrence import Recurrence
+from django_dhara.tasks.sensitive import restore_secrets
 
 
 class CurrentCall(NamedTuple):
@@ -56,11 +59,26 @@ def build(
     if item.payload is None:
         detail = "`payload` is required, because no schedule with this name exists for this function."
         raise Problem("invalid", detail, field="payload")
-    if stored_payload and has_placeholder(item.payload, [stored_payload.args, stored_payload.kwargs], shown):
+    stored, sent = stored_payload and {"args": stored_payload.args, "kwargs": stored_payload.kwargs}, item.payload
+    values = restore_secrets(sent, stored, shown) if is_same_function and not redaction.is_redacting() else sent
+    if stored and has_placeholder(values, stored, shown):
         detail = "This contains the placeholder of a hidden value. Send the real value, or null to keep all arguments."
         raise Problem("invalid", detail, field="payload")
     previous = stored_payload if is_same_function and was_typed else None
-    return _build(name, item.model_copy(update={"typed": is_typed or item.typed}), caller, previous, backend)
+    item = item.model_copy(update={"typed": is_typed or item.typed, "payload": values})
+    with nullcontext() if values == sent else _without_quotes("The arguments do not match the function."):
+        return _build(name, item, caller, previous, backend)
+
+
+@contextmanager
+def _without_quotes(detail: str) -> Iterator[None]:
+    """Replace an error about the arguments, because it may quote stored values that are hidden from the caller."""
+    try:
+        yield
+    except Problem as problem:
+        if problem.field.startswith("payload"):
+            raise Problem("invalid", detail, field="payload") from None
+        raise
 
 
 def _read_stored(current: CurrentCall, item: schedule_schemas.NewSchedule) -> payload.Encoded | None:
@@ -76,22 +94,14 @@ def _read_stored(current: CurrentCall, item: schedule_schemas.NewSchedule) -> pa
 def _build_with_stored_arguments(
     name: str, item: schedule_schemas.NewSchedule, caller: Caller, stored_payload: payload.Encoded, backend: str
 ) -> Definition:
-    """Build a definition that reuses the stored arguments.
-
-    Error messages must not quote the arguments, because they may contain values that are hidden from the caller.
-    """
     overrides = {
         "payload": {"args": stored_payload.args, "kwargs": stored_payload.kwargs},
         "typed": stored_payload.types is not None,
     }
-    try:
+    with _without_quotes("The stored arguments do not match the function. Send new arguments."):
         return _build(name, item.model_copy(update=overrides), caller, stored_payload, backend)._replace(
             payload=stored_payload.text
         )
-    except Problem as problem:
-        if not problem.field.startswith("payload"):
-            raise
-    raise Problem("invalid", "The stored arguments do not match the function. Send new arguments.", field="payload")
 
 
 def _build(

@@ -142,7 +142,7 @@ class Schedule(ScheduleSummary):
     """A schedule, with its next run times, its last task, and any problems."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
+        description="The arguments, without secrets and redacted values. Null if they are hidden or cannot be read."
     )
     typed: bool = Field(description="True if any argument has a non-JSON type, such as a datetime.")
     priority: int | None = Field(description="Null if the function's priority applies.")

@@ -325,7 +325,7 @@ class Task(Summary):
     """A task with all its details, including the payload and the result."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='The arguments, as redacted by DHARA["REDACT"]. Null if they are hidden or cannot be read.'
+        description="The arguments, without secrets and redacted values. Null if they are hidden or cannot be read."
     )
     result: Any = Field(description="The return value of the task's function.")
     progress: Any = Field(description="The most recent progress that the task reported.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from functools import partial
+from collections.abc import Iterable
 from typing import Any
 
 from django.db.models import TextField
@@ -15,18 +15,22 @@ from django.utils import translation
 from django_dhara import humanize, models
 from django_dhara.access import corrections, logs, reasons, redaction
 from django_dhara.access.columns import displayed_text
+from django_dhara.access.stored_secrets import LAYOUT, load_secrets
 from django_dhara.api import decision, schemas
 from django_dhara.api.access import VIEW_LOGS, Caller
 from django_dhara.database import sql
 from django_dhara.encoding import stored_options
 from django_dhara.encoding.calls import plain_text
+from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
 from django_dhara.encoding.tracebacks import QUOTED_FAILURE
 from django_dhara.results import TaskResult, with_warnings
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 from django_dhara.steps.explain import describe_wait
 from django_dhara.steps.waiting import waits_of
+from django_dhara.tasks import registry
 from django_dhara.tasks.scopes import without_scope
+from django_dhara.tasks.sensitive import find_secrets
 
 #: The task columns that can hold large values.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -35,11 +39,14 @@ _TEXT_COLUMNS = ("payload", "result", "progress", "metadata")
 _MAX_RUNS = 20
 
 
-def serialize_summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
-    return schemas.Summary(**_common_fields(row, caller))
+def serialize_summaries(rows: Iterable[models.Task], alias: str, caller: Caller) -> list[schemas.Summary]:
+    """Serialize those of the tasks that the caller may see."""
+    rows = [row for row in rows if decision.allows(caller, row)]
+    secrets = load_secrets(alias, [row.id for row in rows if row.idempotency_key or row.reason])
+    return [schemas.Summary(**_common_fields(row, caller, secrets.get(row.id, Secrets()))) for row in rows]
 
 
-def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
+def _common_fields(row: models.Task, caller: Caller | None, secrets: Secrets) -> dict[str, Any]:
     failed_runs = row.failures + row.lost
     is_running, is_queued = row.state == State.RUNNING, row.state in QUEUED
     return {
@@ -53,7 +60,7 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
         "max_attempts": row.max_attempts,
         "retrying": is_queued and failed_runs > 0,
         "cancel_requested": is_running and row.cancel_requested_at is not None,
-        "idempotency_key": without_scope(row.idempotency_key),
+        "idempotency_key": secrets.mask_value(without_scope(row.idempotency_key)),
         "error": row.error_class,
         "enqueued_at": row.enqueued_at,
         "run_at": row.run_at,
@@ -62,7 +69,7 @@ def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
         "finished_at": row.finished_at,
         "expires_at": row.expires_at,
         "when": row.awaits,
-        "reason": _visible_reason(row, caller),
+        "reason": secrets.mask_value(_visible_reason(row, caller)),
     }
 
 
@@ -90,7 +97,7 @@ def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
     texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
     options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
-    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options)
+    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options, layout=LAYOUT)
 
 
 def fetch_task_row(alias: str, id_: Any, *, warnings: bool = True) -> Any:
@@ -103,25 +110,29 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
     """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
     options = parse_json_column(row.options_text)
     task_retention = stored_options.retention({OPTIONS_KEY: options})
+    secrets = find_secrets(registry.find(row.function), row.payload_text, row.layout)
+    result, progress, metadata = (
+        text and secrets.mask_json(text) for text in (row.result_text, row.progress_text, row.metadata_text)
+    )
     return schemas.Task(
-        **_common_fields(row, caller),
+        **_common_fields(row, caller, secrets),
         **task_retention._asdict(),
         payload={"args": [], "kwargs": {}}
         if task_retention.erased
-        else redacted_payload(row.function, row.payload_text),
+        else redacted_payload(row.function, row.payload_text, row.layout),
         result=parse_json_column(
-            row.result_text and logs.display_result(row.function, row.result_text, may_see_logs=may_see_logs(caller))
+            result and logs.display_result(row.function, result, may_see_logs=may_see_logs(caller))
         ),
-        progress=parse_json_column(row.progress_text),
-        metadata=parse_json_object(row.metadata_text),
+        progress=parse_json_column(progress),
+        metadata=parse_json_object(metadata),
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
-        errors=_serialize_runs(row, alias, caller),
+        errors=_serialize_runs(row, alias, caller, secrets),
         warnings=[
             schemas.TaskWarning(kind=kind, message=message, at=at)
             for kind, message, at in logs.display_warnings(
-                row, cut=partial(hide_other_queues, alias=alias, caller=caller)
+                row, cut=lambda text: secrets.mask(hide_other_queues(text, alias, caller))
             )
         ],
         corrections=[
@@ -158,7 +169,7 @@ def serialize_enqueued(
     )
     text = plain_text(task, result.args, result.kwargs)
     return schemas.Enqueued(
-        **_common_fields(row, caller),
+        **_common_fields(row, caller, find_secrets(task, text)),
         payload=redacted_payload(row.function, text),
         result=None,
         progress=None,
@@ -176,9 +187,9 @@ def serialize_enqueued(
     )
 
 
-def redacted_payload(function: str, text: str) -> Any:
-    """Return the arguments as redacted by DHARA["REDACT"], or None if they must not be shown."""
-    return parse_arguments(redaction.redact_arguments(function, text))
+def redacted_payload(function: str, text: str, layout: str | None = None) -> Any:
+    """Return the redacted arguments, or None if they must not be shown."""
+    return parse_arguments(redaction.redact_arguments(function, text, layout))
 
 
 def parse_arguments(found: redaction.DisplayedArguments) -> Any:
@@ -217,7 +228,7 @@ def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:
     )
 
 
-def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list[schemas.Run]:
+def _serialize_runs(row: models.Task, alias: str, caller: Caller | None, secrets: Secrets) -> list[schemas.Run]:
     recent_runs: list[Any] = list(
         models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS]
     )
@@ -226,9 +237,11 @@ def _serialize_runs(row: models.Task, alias: str, caller: Caller | None) -> list
             attempt=run.number,
             ended=run.ended,
             error=run.error_class,
-            message=hide_other_queues(run.message, alias, caller),
+            message=secrets.mask(hide_other_queues(run.message, alias, caller)),
             traceback=logs.display_traceback(
-                row.function, hide_other_queues(run.traceback, alias, caller), may_see_logs=may_see_logs(caller)
+                row.function,
+                secrets.mask(hide_other_queues(run.traceback, alias, caller)),
+                may_see_logs=may_see_logs(caller),
             ),
             worker_id=run.worker_id,
             started_at=run.started_at,

@@ -121,9 +121,9 @@ def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> sch
     alias = backend.settings.database
     task_search = filters.build_search(query, query.status, backend.alias, caller)
     page = filters.page(alias, task_search, limit=query.limit, cursor=query.cursor, offset=query.offset)
-    by_id = _fetch_tasks_by_id(alias, page.ids)
-    rows = [by_id[id_] for id_ in page.ids if id_ in by_id]
-    summaries = [serializers.serialize_summary(row, caller) for row in rows if decision.allows(caller, row)]
+    with scope.time_limited_transaction(alias):
+        by_id = models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(page.ids)
+        summaries = serializers.serialize_summaries((by_id[id_] for id_ in page.ids if id_ in by_id), alias, caller)
     return schemas.Tasks(tasks=summaries, next=page.next)
 
 

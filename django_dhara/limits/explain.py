@@ -10,10 +10,12 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_dhara.database.sql import Execute
+from django_dhara.encoding.masking import MASK
 from django_dhara.humanize import format_duration, format_number, isolate_name
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities, KeyCapacity, Pause
 from django_dhara.limits.keys import split_key, split_line
+from django_dhara.tasks.sensitive import is_secret_key
 
 
 class Outage(NamedTuple):
@@ -74,7 +76,7 @@ def blocking_reasons(execute: Execute, backend: str, function: str, line: str) -
 
 def _label(key: str) -> str:
     name, value = split_key(key)
-    names = {"limit": isolate_name(name), "key": isolate_name(value)}
+    names = {"limit": isolate_name(name), "key": MASK if is_secret_key(name, value) else isolate_name(value)}
     return _("%(limit)s for %(key)s") % names if value else names["limit"]
 
 

@@ -203,7 +203,7 @@ def _limit_table(overview: Overview) -> list[str]:
         if overall_usage.running or waiting.number or overall_usage.status != "open" or limit.outage:
             status = status_labels[overall_usage.status].lower()
             if limit.outage:
-                value = redact_key_value(split_key(limit.open_keys[0])[1])
+                value = redact_key_value(*split_key(limit.open_keys[0]))
                 outages.append(limit.outage.describe(make_limit_key(limit.name, "…" if value is None else value)))
                 status += ", " + _("%s open") % format_number(len(limit.open_keys)) if limit.rule.per else ""
             oldest_age = _format_age(overview, waiting.since)

@@ -82,7 +82,7 @@ def create(
         change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
         if change.spread:
             found = conditions(search.parse(change.search, is_kept=True), alias, change.created_at) & _CHANGED_BY[verb]
-            with sql.time_limit(alias, COUNT_SECONDS):
+            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):
                 change.arguments["spread"]["total"] = Task.objects.using(alias).filter(found).count()
         change.save(using=alias, update_fields=["search", "cursor", "arguments"])
     return change

@@ -27,6 +27,7 @@ from django.db.models.lookups import (
 )
 
 from django_dhara.access import redaction
+from django_dhara.access.stored_secrets import shows_key, shows_part
 from django_dhara.encoding.user_text import JSON_WORDS
 from django_dhara.models import RunLog, Worker
 from django_dhara.models.logs import WARNING_KIND
@@ -138,15 +139,26 @@ def _match_word(value: language.Value) -> Q:
 
 def _match_argument(path: list[str], value: language.Value) -> Q:
     """Return a filter for an argument. A name also matches an argument that was passed by position."""
-    condition = _match_path(path, value)
+    condition = _match_visible(path, value)
     for position, functions in parameters.functions_by_position(path[0]).items():
-        condition |= _match_path([str(position), *path[1:]], value) & Q(function__in=functions)
+        condition |= _match_visible([str(position), *path[1:]], value) & Q(function__in=functions)
     condition &= ~Q(function__in=redaction.mail_functions())
     return condition | _match_recipient(value.text) if path == ["to"] else condition
 
 
+def _match_visible(path: list[str], value: language.Value) -> Q:
+    # A longer prefix than the list shows could be extended letter by letter, into a secret that is spelled differently.
+    is_probe = _is_prefix(value) and len(value.text) > _SHOWN_LENGTH + 1
+    return _match_path(path, value) & shows_part("part.path = %s::text[]", [] if is_probe else _full_path(path))
+
+
+def _is_prefix(value: language.Value) -> bool:
+    """Return whether the value was copied from the list of tasks, which has shortened it."""
+    return value.text.endswith("…") and len(json.dumps(value.text[:-1])) >= _SHOWN_LENGTH
+
+
 def _match_path(path: list[str], value: language.Value) -> Q:
-    if value.text.endswith("…") and len(json.dumps(value.text[:-1])) >= _SHOWN_LENGTH:  # the list has shortened it
+    if _is_prefix(value):
         return Q(StartsWith(_argument_as_text(path), value.text[:-1]))
     if not value.text:  # a missing argument has no text either
         return Q(Exact(_argument_as_text(path, " #> "), '""'))
@@ -179,7 +191,14 @@ def _match_any_argument(value: language.Value) -> Q:
     values = f'{{"text": {json.dumps(value.text)}, "other": {other or json.dumps(value.text)}}}'
     sql_text = f"coalesce(jsonb_path_exists(payload, {_SEARCHED_PATH}, %s::jsonb, true), false)"
     bound = [*redaction.mail_functions()], _MAIL_HAS_VALUE, _HAS_VALUE, values
-    return Q(RawSQL(sql_text, bound, BooleanField()))  # noqa: S611 - the values are bound
+    is_visible = shows_part(
+        "part.item IN (%s::jsonb, %s::jsonb)", json.dumps(value.text), other or json.dumps(value.text)
+    )
+    return Q(RawSQL(sql_text, bound, BooleanField())) & is_visible  # noqa: S611 - the values are bound
+
+
+def _match_object(value: language.Value) -> Q:
+    return match_objects(value.text) & shows_part("part.item #>> '{}' = %s", value.text.partition(":")[2])
 
 
 def match_objects(*names: str) -> Q:
@@ -222,7 +241,7 @@ def _match_key(value: language.Value) -> Q:
     key = Func(F("idempotency_key"), Value(SEPARATOR), 1, function="split_part", output_field=TextField())
     is_pattern = "*" in value.text and not value.exact
     matches = Regex(key, f"^{_to_regex(value.text)}$") if is_pattern else Exact(key, value.text)
-    return Q(matches, idempotency_key__isnull=False)
+    return Q(matches, idempotency_key__isnull=False) & shows_key()
 
 
 def _match_column(column: str, value: language.Value) -> Q:
@@ -243,7 +262,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     "priority": lambda value: _match_number(F("priority"), value.text),
     "attempts": lambda value: _match_number(ATTEMPTS, value.text),
     "id": lambda value: _match_id_prefix("id", value.text),
-    "object": lambda value: match_objects(value.text),
+    "object": _match_object,
     "parent": lambda value: Q(parent_id=UUID(value.text)),
 }
 

@@ -25,12 +25,13 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara.access import redaction
 from django_dhara.conf import project
 from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS
+from django_dhara.encoding.masking import MASK, SECRET_NAME
 from django_dhara.encoding.objects import object_name
 from django_dhara.encoding.typed import plain_key
 from django_dhara.encoding.user_text import OPENING_QUOTES, QUOTED, UnclearText, either, unquote
 from django_dhara.search.state_words import KINDS, STATES, suggest_term
 from django_dhara.search.times import parse_moment
-from django_dhara.tasks import parameters
+from django_dhara.tasks import parameters, registry, sensitive
 from django_dhara.telemetry.task_warnings import WarningKind
 
 #: Size limits: the number of characters per search, terms per search, and values per term.
@@ -359,6 +360,23 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     return Search(tuple(terms))
 
 
+def redact(text: str, *, always: bool = False) -> str:
+    """Mask the values of a stored search that are hidden today. With `always`, mask all that may be arguments."""
+    return " ".join(_redact_word(word, always=always) for word in _split_words(text))
+
+
+def _redact_word(match: re.Match[str], *, always: bool) -> str:
+    word, hides_arguments = match[0], always or redaction.is_redacting()
+    if not (field := re.match(rf"-?({_NAME.pattern}):", word)):
+        names_function = any(word.removeprefix("-") in task.module_path for task in registry.importable())
+        return MASK if hides_arguments and not names_function else word
+    if field[1].startswith(PAYLOAD):
+        is_hidden = hides_arguments or any(map(sensitive.is_secret_anywhere, field[1].split(".")[1:]))
+    else:
+        is_hidden = field[1] == "object" and (always or (hides_arguments and _parse_term(match, []) is None))
+    return field[0] + MASK if is_hidden else word
+
+
 def _split_words(text: str) -> Iterator[re.Match[str]]:
     """Find the whitespace-separated parts of a search. Spaces inside quotes do not separate words."""
     return re.finditer(rf'(?:(?<![^\s:,=-])(?:{QUOTED})|"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL)
@@ -437,6 +455,8 @@ def _get_field(name: str) -> Field:
             raise _InvalidTerm(
                 _("You cannot search by task arguments, because they are redacted and the results could reveal them.")
             )
+        if SECRET_NAME.search(name):
+            raise _InvalidTerm(_("You cannot search by “%s”, because it is a secret.") % name.removeprefix(PAYLOAD))
         return FIELDS[_ANY_PAYLOAD]
     if name in FIELDS and name != _ANY_PAYLOAD:
         return FIELDS[name]

@@ -5,7 +5,7 @@
         read_limit_detail(execute, backend, "pdf")  # one limit with its keys and tasks
 
 Key values are derived from task arguments, so pass them through `redact_key_value` before displaying them. Do not let
-users search by key value while `redaction.is_redacting()` is true.
+users search by key value while `redaction.hides_key()` is true.
 """
 
 from __future__ import annotations
@@ -53,12 +53,9 @@ def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> Abst
     return sql.time_limit(database, seconds, jit="off")
 
 
-def redact_key_value(value: str) -> str | None:
-    """Return a key's value, or None if it must be hidden.
-
-    A key may be computed from any argument, so all values are hidden whenever redaction is on.
-    """
-    return None if value and redaction.is_redacting() else value
+def redact_key_value(name: str, value: str) -> str | None:
+    """Return the value of a key of the limit `name`, or None if it must be hidden."""
+    return None if value and redaction.hides_key(name, value) else value
 
 
 class PauseInfo(NamedTuple):

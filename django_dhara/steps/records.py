@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 MAX_STEPS, MAX_BYTES = 10_000, 10_000_000
 MAX_NAME_LENGTH = 200
 
+#: The type note of a call that has no copy of its results; see `Record.borrows_results`.
+BORROWED = '"borrowed"'
+
 
 @dataclass(frozen=True, slots=True)
 class Record:
@@ -45,6 +48,14 @@ class Record:
     def is_open(self) -> bool:
         """Whether the function has yet to get the step's value or failure."""
         return self.state in (StepState.OPEN, StepState.SENT)
+
+    @property
+    def borrows_results(self) -> bool:
+        """Whether each run reads the results from the called tasks, which are then kept until the caller completes.
+
+        That way, no copy remains when a task with `erase=True` is erased.
+        """
+        return self.kind is StepKind.CALL and self.types == BORROWED
 
     @property
     def is_due(self) -> bool:

@@ -8,10 +8,10 @@ from inspect import Parameter, Signature
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from django_dhara.tasks.sensitive import is_secret_parameter
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks.parameters import parameters_of
+from django_dhara.tasks.sensitive import is_secret_parameter
 
 #: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with
 #: `**kwargs`.

@@ -13,13 +13,12 @@ from uuid import UUID
 from django.apps import apps
 from django.utils.module_loading import import_string
 
-from django_dhara.encoding.typed import to_plain
-from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
+from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import ScheduleError
 from django_dhara.tasks import celery_hints, registry
 from django_dhara.tasks.after import After, When, to_after
@@ -34,6 +33,7 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
+from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ class WarningKind(TextChoices):
     RECIPIENTS_REFUSED = "recipients_refused", _("Some recipients were refused")
     RESULT_LOST = "result_lost", _("The result could not be stored")
     VALUE_CHANGED = "value_changed", _("A value was changed to be stored")
+    #: No run writes this kind, but table format 6 has such warnings.
     RESULT_COPIED = "result_copied", _("A step keeps a result that was to be erased")
     WAIT_CAUGHT = "wait_caught", _("The function went on after a wait")
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django_dhara.encoding import payload, private, stored_options
-from django_dhara.states import ERASED, FINAL, Completed, State, StepKind, StepState
+from django_dhara.states import ERASED, FINAL, Completed, State, StepKind
 from django_dhara.testing import graph
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ def erase_unneeded(entries: list[Entry]) -> None:
 
 
 def _unread_calls(entry: Entry) -> list[Entry]:
-    """Return the tasks that this task has called, and whose results it has not stored in a step yet."""
-    unread = (StepState.OPEN, StepState.SENT)
+    """Return the tasks that this task has called, and whose results it has not stored in a step."""
     records = [step.record for step in entry.steps.values() if step.record.kind is StepKind.CALL]
-    return [called for record in records if record.state in unread for called in entry.called[record.name]]
+    unread = [record for record in records if record.is_open or record.borrows_results]
+    return [called for record in unread for called in entry.called[record.name]]
 
 
 def _parts_have_ended(entry: Entry) -> bool:

@@ -16,13 +16,12 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara.run.announcements import clear_locals
 from django_dhara.conf import Options
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.logs import warn
 from django_dhara.run import cutoff, execution, stops
-from django_dhara.run.announcements import HeldException
+from django_dhara.run.announcements import HeldException, clear_locals
 from django_dhara.run.host import background, stacks
 from django_dhara.run.processes.child_starter import ChildStarter
 from django_dhara.run.state import Reporter, Run

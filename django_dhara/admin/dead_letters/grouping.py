@@ -261,6 +261,7 @@ def load_sample(alias: str, tasks: TaskQuerySet, *, may_see_logs: bool = False) 
     if task is None:
         return None
     attempt = task_data.attempts_of(alias, task.pk).first()
+    task_data.mask_secrets(alias, task, filter(None, [attempt]))
     if attempt:
         attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
     sections = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []

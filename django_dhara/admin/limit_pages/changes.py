@@ -104,7 +104,7 @@ class ChangeForm(forms.Form):
         """Make the change and log it. Return the level and text of the message to show to the user."""
         subject = self.subject
         name = visible(subject.name)
-        key = _("a hidden key") if redaction.is_redacting() else visible(subject.value)
+        key = _("a hidden key") if redaction.hides_key(subject.name, subject.value) else visible(subject.value)
         with transaction.atomic(using=subject.database):
             outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
             if outcome.logged:
@@ -222,19 +222,19 @@ def _log_change(user: Any, subject: Subject, message: str) -> None:
     if subject.is_function:
         key, message = FUNCTIONS_LOG_ID, f"{subject.name}: {message}"
     elif subject.value:
-        message = _redact_key(f"{message}{_KEY_SEPARATOR}{subject.value}")
+        message = _redact_key(subject.name, f"{message}{_KEY_SEPARATOR}{subject.value}")
     audit.log_change(user, Limit, key, subject.name, message, databases.now(subject.database))
 
 
-def history_entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
+def history_entries(key: str, now: datetime, name: str = "") -> Iterator[tuple[str, str, str]]:
     """Yield the time, user and message of each log entry.
 
-    If redaction is enabled, limit keys are hidden even in entries that were written before it was enabled.
+    If the keys of the limit `name` are hidden now, they are also hidden in older entries.
     """
     for when, user, message in history.log_rows(Limit, key, now):
-        yield when, user, _redact_key(message)
+        yield when, user, _redact_key(name, message)
 
 
-def _redact_key(message: str) -> str:
-    prefix, has_key, _value = message.partition(_KEY_SEPARATOR)
-    return f"{prefix}{_KEY_SEPARATOR}hidden" if has_key and redaction.is_redacting() else message
+def _redact_key(name: str, message: str) -> str:
+    prefix, has_key, value = message.partition(_KEY_SEPARATOR)
+    return f"{prefix}{_KEY_SEPARATOR}hidden" if has_key and redaction.hides_key(name, value) else message

@@ -108,7 +108,7 @@ class LimitAdmin(DetailAdmin):
         """Show the detail page of a limit, or of one of its keys if the URL has a `key` parameter."""
         if (limit := _parse_limit_id(object_id)) is None:
             return self._limit_not_found(request, object_id)
-        requested_key, page_number = _requested_key(request), _requested_page(request)
+        requested_key, page_number = _requested_key(request, limit.name), _requested_page(request)
         try:
             with limits.time_limited_executor(limit.database, TIMEOUT_SECONDS) as execute:
                 offset = 0 if requested_key else (page_number - 1) * KEYS_PER_PAGE
@@ -148,19 +148,19 @@ class LimitAdmin(DetailAdmin):
                 for function_pause in detail.paused_functions
             ],
             "paused_queues": [*map(format_name, detail.paused_queues)],
-            "keys": [limit_text.key_context(key, now, site) for key in detail.keys],
+            "keys": [limit_text.key_context(limit.name, key, now, site) for key in detail.keys],
             "key_count": format_number(detail.key_count) + "+" * detail.has_more_keys,
-            "is_redacting": redaction.is_redacting(),
+            "is_redacting": redaction.hides_key(limit.name),
             "may_see_tasks": request.user.has_perm("dhara.view_task"),
-            "running_tasks": self._task_rows(request, alias, detail.holders, now),
-            "held_tasks": self._task_rows(request, alias, detail.waiters, now),
+            "running_tasks": self._task_rows(request, alias, limit.name, detail.holders, now),
+            "held_tasks": self._task_rows(request, alias, limit.name, detail.waiters, now),
             "max_tasks": MAX_TASKS_SHOWN,
             "action_urls": {
                 verb: self._limit_url(limit.backend, limit.name, verb)
                 for verb in FORMS
                 if self._has_form_permission(request, verb)
             },
-            "entries": [*changes.history_entries(queue_data.make_key(limit.backend, limit.name), now)],
+            "entries": [*changes.history_entries(queue_data.make_key(limit.backend, limit.name), now, limit.name)],
         }
 
     def _paused_function_row(
@@ -184,13 +184,13 @@ class LimitAdmin(DetailAdmin):
         return self.admin_site.name if request.user.has_perm("dhara.view_task") else None
 
     def _task_rows(
-        self, request: HttpRequest, alias: str, tasks: Sequence[TaskUnderLimit], now: datetime
+        self, request: HttpRequest, alias: str, name: str, tasks: Sequence[TaskUnderLimit], now: datetime
     ) -> list[dict[str, str]]:
         calls = load_calls(alias, (task.id for task in tasks)) if request.user.has_perm("dhara.view_task") else {}
         return [
             {
                 "name": calls.get(task.id, ShownCall(task.function)).link(self.admin_site.name, task.id),
-                "key": limit_text.format_key_value(task.value),
+                "key": limit_text.format_key_value(name, task.value),
                 "since": relative_time_html(task.since, now),
             }
             for task in tasks
@@ -280,14 +280,14 @@ def _pausable_functions(alias: str) -> Iterator[Subject]:
             yield Subject(alias, backend, function, is_function=True)
 
 
-def _requested_key(request: HttpRequest) -> str:
+def _requested_key(request: HttpRequest, name: str) -> str:
     """Return the `key` query parameter.
 
-    The parameter is ignored if redaction is enabled, because users could otherwise discover a redacted argument by
+    The parameter is ignored if the keys are hidden, because users could otherwise discover a redacted argument by
     guessing keys.
     """
     key = request.GET.get("key", "").strip()
-    return format_key_value(key) if key and not redaction.is_redacting() else ""
+    return format_key_value(key) if key and not redaction.hides_key(name, key) else ""
 
 
 def _requested_page(request: HttpRequest) -> int:

@@ -93,16 +93,16 @@ def describe_outage(outage: Outage, site: str | None) -> str:
     return format_html(_("Opened {}, after {}. {}"), relative_time_html(outage.opened_at, outage.now), error, probe)
 
 
-def format_key_value(text: str) -> str:
+def format_key_value(name: str, text: str) -> str:
     """Format a key's value for display, or return a placeholder if it is redacted."""
-    return _("hidden") if redact_key_value(text) is None else format_name(text, NAME_LENGTH)
+    return _("hidden") if redact_key_value(name, text) is None else format_name(text, NAME_LENGTH)
 
 
 def backlog_context(depth: Depth, now: datetime) -> dict[str, str]:
     return {"waiting": depth.shown, "oldest": age_html(depth.since, now) if depth.since else "–"}
 
 
-def key_context(key: KeyState, now: datetime, site: str | None = None) -> dict[str, Any]:
+def key_context(name: str, key: KeyState, now: datetime, site: str | None = None) -> dict[str, Any]:
     capacity, change = key.room, key.change
     rule = capacity.rule._replace(give_up_after=None) if key.value else capacity.rule  # a key is not called "Breaker"
     throttle_note = (
@@ -113,9 +113,9 @@ def key_context(key: KeyState, now: datetime, site: str | None = None) -> dict[s
     return {
         # The table row needs a stable HTML id. Without one, an automatic refresh could reuse the row for a different
         # key just as the user clicks a button in it.
-        "id": quote(redact_key_value(key.value) or str(change.id or "")),
-        "name": format_key_value(key.value),
-        "value": redact_key_value(key.value),
+        "id": quote(redact_key_value(name, key.value) or str(change.id or "")),
+        "name": format_key_value(name, key.value),
+        "value": redact_key_value(name, key.value),
         "change": change,
         "badge": status_badge(key),
         "amount": _("probes only") if key.outage else format_amount(rule, permits_of(capacity)),
@@ -142,7 +142,7 @@ def limit_context(limit: LimitState, now: datetime, site: str | None = None) -> 
         (_("%s changed"), limit.changed_keys),
     )
     return {
-        **key_context(limit.whole, now, site),
+        **key_context(limit.name, limit.whole, now, site),
         "has_open_keys": bool(limit.open_keys),
         "name": format_name(limit.name),
         "backend": format_name(limit.backend),

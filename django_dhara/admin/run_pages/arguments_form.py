@@ -35,12 +35,13 @@ from django_dhara.commands.definition import check_input
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS, compact
+from django_dhara.encoding.masking import MASK
 from django_dhara.encoding.restore import restore
 from django_dhara.encoding.user_text import UnclearText
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import PayloadError
 from django_dhara.humanize import truncate_name
-from django_dhara.tasks import Call, parameters
+from django_dhara.tasks import Call, parameters, sensitive
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.routing import route_input
 
@@ -60,6 +61,8 @@ class ArgumentField(forms.CharField):
         stored: StoredArgument | None,
         description: str,
         check: Callable[[Any], None] = check_rows,
+        *,
+        is_secret: bool = False,
     ) -> None:
         self.parameter, self.stored, self.declared, self._check = parameter, stored, annotation, check
         self.annotation = self._effective_annotation()
@@ -73,7 +76,9 @@ class ArgumentField(forms.CharField):
             initial=text,
             strip=False,
             required=not (is_optional or (stored and not text)),
-            widget=self.input.widget(text, _("Unchanged") if is_hidden else self._describe_default()),
+            widget=self.input.widget(
+                text, _("Unchanged") if is_hidden else self._describe_default(is_secret=is_secret)
+            ),
             help_text=" ".join(filter(None, [_with_period(description), hint])),
         )
 
@@ -109,9 +114,10 @@ class ArgumentField(forms.CharField):
             else self.input.to_text(stored.value)
         )
 
-    def _describe_default(self) -> str:
-        default = self.parameter.default
-        return "" if default is OMITTED else _("Default: %s") % truncate_name(self.input.describe(default), 40)
+    def _describe_default(self, *, is_secret: bool) -> str:
+        if (default := self.parameter.default) is OMITTED:
+            return ""
+        return _("Default: %s") % (MASK if is_secret and default else truncate_name(self.input.describe(default), 40))
 
     def has_changed(self, initial: Any, data: Any) -> bool:
         return _with_newlines(data or "") != _with_newlines(initial or "")
@@ -235,6 +241,7 @@ class ArgumentsForm(forms.Form):
                 stored.arguments.get(parameter.name) if stored else None,
                 self.function_docstring.parameters[parameter.name],
                 partial(check_rows, chooser=chooser, stored=stored),
+                is_secret=sensitive.is_secret_parameter(task, parameter.name),
             )
             for parameter in parameters.parameters_of(task)
         }
@@ -274,6 +281,7 @@ class ArgumentsForm(forms.Form):
             if self.stored:
                 new = StoredCall(self.task, self.task.module_path, row.encoded.text)
                 self.stored.check_hidden_values(new, self.kept)
+            sensitive.refuse_mask(self.task, row.encoded.args, row.encoded.kwargs)
         except Exception as error:  # noqa: BLE001 - hooks, and the keys of limits and unique tasks, are user code
             self.reject(error)
             return None

@@ -101,8 +101,11 @@ def _action_of(change: Any) -> TaskAction | None:
 
 
 def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write an admin log entry. The message is not translated, because it is stored in the database."""
-    change.search = visible(change.search)[:150]
+    """Write an admin log entry. The message is not translated, because it is stored in the database.
+
+    The entry has no arguments, because Django's *Recent actions* would still show them after `REDACT` has been set.
+    """
+    change.search = visible(search.redact(change.search, always=True))[:150]
     with override("en"):
         LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
 
@@ -148,6 +151,12 @@ class BulkChangeAdmin(DetailAdmin):
         changes: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
         return changes
 
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> tuple[Any, bool]:
+        """Leave out the bulk changes whose hidden values could be guessed by searching for them."""
+        searches = queryset.order_by().values_list("search", flat=True).distinct() if search_term else ()
+        visible_changes = queryset.exclude(search__in=[*filter(_is_redacted, searches)])
+        return super().get_search_results(request, visible_changes, search_term)
+
     def get_urls(self) -> list[Any]:
         return [
             self.admin_path("<uuid:change_id>/step/", self.step_view, "dhara_bulkchange_step"),
@@ -167,7 +176,7 @@ class BulkChangeAdmin(DetailAdmin):
 
     @admin.display(description=gettext_lazy("search"))
     def search_(self, change: Any) -> SafeString:
-        return format_html("<code>{}</code>", visible(change.search) or _("all tasks"))
+        return _format_search(change)
 
     @admin.display(description=gettext_lazy("result"))
     def summary_(self, change: Any) -> str:
@@ -207,7 +216,7 @@ class BulkChangeAdmin(DetailAdmin):
 
     def _progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
-        verb, in_progress = _action_of(change), is_in_progress(change)
+        verb, in_progress, is_redacted = _action_of(change), is_in_progress(change), _is_redacted(change.search)
         processed_count, posted_total = change.looked_at, request.POST.get("all", "")
         if posted_total.isdecimal() and len(posted_total) < 12:
             # The page posts the total with each request, so the remaining tasks do not have to be counted again.
@@ -220,8 +229,8 @@ class BulkChangeAdmin(DetailAdmin):
             "status": status_badge(change),
             "summary": result_summary(change),
             "details": [*detail_rows(change)],
-            "tasks": links.task_list_url(self.admin_site.name, change.database, q=change.search),
-            "changed": "" if in_progress else self._changed_tasks_url(change),
+            "tasks": "" if is_redacted else links.task_list_url(self.admin_site.name, change.database, q=change.search),
+            "changed": "" if in_progress or is_redacted else self._changed_tasks_url(change),
             "in_progress": in_progress,
             "can_continue": bool(verb and in_progress and has_action_permission(request, verb)),
             "left": remaining_text,
@@ -363,8 +372,16 @@ def result_summary(change: Any) -> str:
     return operations.format_summary(verb, change.counts, change.spread) if verb else str(change.counts)
 
 
+def _format_search(change: Any) -> SafeString:
+    return format_html("<code>{}</code>", visible(search.redact(change.search)) or _("all tasks"))
+
+
+def _is_redacted(text: str) -> bool:
+    return search.redact(text) != text
+
+
 def detail_rows(change: Any) -> Any:
-    yield _("Search"), format_html("<code>{}</code>", visible(change.search) or _("all tasks"))
+    yield _("Search"), _format_search(change)
     yield _("User"), format_name(change.user_name)
     if change.reason:
         yield _("Reason"), format_html("<bdi>{}</bdi>", visible(change.reason))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
 from typing import Any, NamedTuple
@@ -53,6 +53,7 @@ from django_dhara.models import Attempt, Step, Task
 from django_dhara.search.state_words import shown_state
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 from django_dhara.steps.waiting import Wait, waits_of
+from django_dhara.tasks.sensitive import find_secrets
 
 #: The number of tasks per page, and the maximum lengths at which error messages and queue names are displayed.
 TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
@@ -272,9 +273,9 @@ class TaskChangeList(BoundedChangeList):
         held_ids = [task.pk for task in self.result_list if task.state == State.HELD and task.awaits]
         dead_ids = find_dead_upstreams(sql.on(self.alias), held_ids)
         failed_ids = [task.pk for task in self.result_list if task.error_class]
-        messages = _last_error_messages(self.alias, [*failed_ids, *dead_ids.values()])
         waits = waits_of(sql.on(self.alias), self.result_list)
         calls, site = load_calls(self.alias, [*self.page.ids, *dead_ids.values()]), self.model_admin.admin_site
+        messages = _last_error_messages(self.alias, [*failed_ids, *dead_ids.values()], calls)
         dead = {
             id_: (calls[id_].link(site.name, id_), messages.get(id_, "")) for id_ in calls.keys() & dead_ids.values()
         }
@@ -318,12 +319,12 @@ def _duration_cell(task: Any, *, is_durable: bool) -> str:
     return format_short_time(max(((task.finished_at or task.now) - started_at).total_seconds(), 0))
 
 
-def _last_error_messages(alias: str, failed_ids: Sequence[UUID]) -> dict[UUID, str]:
+def _last_error_messages(alias: str, failed_ids: Sequence[UUID], calls: Mapping[UUID, ShownCall]) -> dict[UUID, str]:
     """Return the first line of each failed task's most recent error message, keyed by task id."""
     runs = Attempt.objects.using(alias).filter(task_id__in=failed_ids).order_by("task_id", "-id").distinct("task_id")
-    return {
-        task: first_line(text, MAX_ERROR_LENGTH) for task, text in runs.values_list("task_id", Left("message", 500))
-    }
+    secrets, unknown = {id_: call.secrets for id_, call in calls.items() if call.secrets}, find_secrets(None, "")
+    messages = runs.values_list("task_id", Left("message", 1000))
+    return {id_: first_line(secrets.get(id_, unknown).mask(text), MAX_ERROR_LENGTH) for id_, text in messages}
 
 
 def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> Row:

@@ -97,7 +97,10 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "documents": [document for document in scene.documents if document.name != "payload"],
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
-        "warnings": [_format_warning(scene, warning) for warning in logs.display_warnings(scene.task)],
+        "warnings": [
+            _format_warning(scene, warning)
+            for warning in logs.display_warnings(scene.task, cut=scene.task.secrets.mask)
+        ],
         "short_retries": _describe_short_retries(scene),
         "is_erased": own_retention(scene.task).erased,
         "children": [

@@ -18,6 +18,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.access import logs
+from django_dhara.access.stored_secrets import secrets_of
 from django_dhara.admin.task_page import live, timeline
 from django_dhara.admin.task_page.views import TaskPageAdmin
 from django_dhara.admin.text import STATE_SYMBOLS, colored_label, relative_time_html, state_badge
@@ -86,7 +87,7 @@ def _build_section(task: Any, requested: str) -> dict[str, Any]:
     log = RunLog.objects.using(task.database).filter(pk=(selected or stored[-1]).pk).first() if stored else None
     if log is None:
         return section
-    lines, hidden = logs.display_lines(task.function, log)
+    lines, hidden = logs.display_lines(task.function, log, cut=secrets_of(task.database, task.pk).mask)
     is_live = task.state == State.RUNNING and task.lease == log.lease
     is_cut_off = not (log.is_complete or is_live or has_just_ended)
     return section | {

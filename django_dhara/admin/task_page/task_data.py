@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.access import corrections, logs, reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
+from django_dhara.access.stored_secrets import LAYOUT, secrets_of
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
 from django_dhara.admin.queue_pages.queue_data import make_key
@@ -36,6 +37,7 @@ from django_dhara.search.state_words import shown_state
 from django_dhara.states import QUEUED, State
 from django_dhara.steps import path, waiting
 from django_dhara.tasks import registry
+from django_dhara.tasks.sensitive import find_secrets
 
 #: The columns that can be large. List pages do not load them, and detail pages load them as truncated text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -66,7 +68,7 @@ class Document(NamedTuple):
     #: The length of the column in characters, and whether `body` is truncated.
     size: int
     cut: bool
-    #: `is_redacted` is true if DHARA["REDACT"] applies. `is_hidden` is true if the value is not shown at all, because
+    #: `is_redacted` is true if secrets are hidden or `REDACT` applies. `is_hidden` is true if nothing is shown, because
     #: redaction failed or the value is too large to redact.
     is_redacted: bool = False
     is_hidden: bool = False
@@ -146,6 +148,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.ANNOTATIONS,
         own_options=KeyTransform(OPTIONS_KEY, "metadata"),
+        layout=LAYOUT,
         now=Now(),
     )
 
@@ -172,6 +175,7 @@ def first_task(queryset: TaskQuerySet) -> Any:
 def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
     attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
+    mask_secrets(alias, task, attempts)
     for attempt in attempts:
         shown = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
         attempt.trace, attempt.trace_size = shown, attempt.trace_size - len(attempt.trace) + len(shown)
@@ -200,6 +204,26 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
         documents=[*build_documents(task)],
         backend_known=_is_backend_known(task),
     )
+
+
+def mask_secrets(alias: str, task: Any, attempts: Iterable[Any]) -> None:
+    """Mask the texts of a task from `with_documents()` and of its attempts, and give the task its `secrets`."""
+    if task.payload_size > MAX_TREE_LENGTH:
+        secrets = task.secrets = secrets_of(alias, task.pk)
+    else:
+        secrets = task.secrets = find_secrets(registry.find(task.function), task.payload_text, task.layout)
+
+    def mask(row: Any, name: str, size_name: str, change: Callable[[str], str]) -> None:
+        if text := getattr(row, name):
+            setattr(row, name, masked := change(text))
+            setattr(row, size_name, getattr(row, size_name) - len(text) + len(masked))
+
+    task.idempotency_key, task.reason = secrets.mask_value((task.idempotency_key, task.reason))
+    for name in {*DOCUMENTS} - {"payload"}:
+        mask(task, f"{name}_text", f"{name}_size", secrets.mask_json)
+    for attempt in attempts:
+        attempt.message_text = secrets.mask(attempt.message_text)
+        mask(attempt, "trace", "trace_size", secrets.mask)
 
 
 def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
@@ -240,7 +264,7 @@ def build_documents(task: Any) -> Iterable[Document]:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
         if text is None or (name == "payload" and own_retention(task).erased):
             continue
-        yield _build_arguments(task.function, text, size) if name == "payload" else _build_document(name, text, size)
+        yield _build_arguments(task, text, size) if name == "payload" else _build_document(name, text, size)
 
 
 def _build_document(name: str, text: str, size: int, tree: str = "") -> Document:
@@ -258,10 +282,11 @@ def _render_tree_or_empty(text: str, size: int) -> str:
         return ""
 
 
-def _build_arguments(function: str, text: str, size: int) -> Document:
+def _build_arguments(task: Any, text: str, size: int) -> Document:
     """Return the task's arguments by name, redacted. Hide them if they are too large to redact."""
-    is_cut = size > MAX_TREE_LENGTH
-    shown = None if is_cut and redaction.applies_to(function) else redaction.redact_arguments(function, text)
+    function, is_cut = task.function, size > MAX_TREE_LENGTH
+    is_too_large = is_cut and redaction.applies_to(function, text, task.layout)
+    shown = None if is_too_large else redaction.redact_arguments(function, text, task.layout)
     if shown is None or shown.is_hidden:
         return Document("payload", "", "", size, cut=False, is_redacted=True, is_hidden=True)
     arguments = None if is_cut else name_arguments(function, shown.text, text)
@@ -275,15 +300,15 @@ def _build_arguments(function: str, text: str, size: int) -> Document:
 
 def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool = False) -> str | None:
     """Return the full text of a JSON column, redacted if necessary, or None if it is NULL or must not be shown."""
-    row = Task.objects.using(alias).filter(pk=task.pk).values_list(displayed_text(name), "function").first()
+    row = Task.objects.using(alias).filter(pk=task.pk).values_list(displayed_text(name), "function", LAYOUT).first()
     if row is None or row[0] is None:
         return None
-    if name == "result":
-        return logs.display_result(row[1], row[0], may_see_logs=may_see_logs)
-    if name != "payload":
-        return str(row[0])
-    arguments = redaction.redact_arguments(row[1], row[0])
-    return None if arguments.is_hidden else arguments.text
+    text, function, layout = row
+    if name == "payload":
+        arguments = redaction.redact_arguments(function, text, layout)
+        return None if arguments.is_hidden else arguments.text
+    text = secrets_of(alias, task.pk).mask_json(text)
+    return logs.display_result(function, text, may_see_logs=may_see_logs) if name == "result" else text
 
 
 def _load_attempts(alias: str, id_: UUID) -> Any:

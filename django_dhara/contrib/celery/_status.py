@@ -9,12 +9,12 @@ from itertools import takewhile
 from traceback import format_exception_only
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django_dhara.lifecycle.current import current_run
 from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _metadata, _notes, _options, _order, _state, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.encoding import payload
 from django_dhara.errors import ChildDied, Discard, PayloadError, TaskInterrupted, TaskTimeout, WorkerLost
+from django_dhara.lifecycle.current import current_run
 from django_dhara.states import EXPIRED, State
 
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ import sentry_sdk
 from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope
 from sentry_sdk.types import Event, Hint
 
-from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara import signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.encoding.typed import to_plain
+from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.telemetry import log_lines, tracing
 
 #: The `dispatch_uid` of the receivers, so that each is connected only once.
