@@ -30,9 +30,9 @@ class DisplayedArguments(NamedTuple):
 
     #: The arguments as JSON text, or an empty string if they are hidden.
     text: str
-    #: True if the arguments have secrets or were passed through `REDACT`, so they may differ from those that the task receives.
+    #: True if secrets were hidden or `REDACT` was applied, so the task may receive other values.
     is_redacted: bool = False
-    #: True if the arguments could not be redacted, in which case the arguments must not be shown at all.
+    #: True if the arguments could not be redacted, in which case they must not be shown at all.
     is_hidden: bool = False
 
 

@@ -142,9 +142,7 @@ class StoredCall:
         try:
             return convert_argument(value, self._parameters[name], annotation, stored, needs_all_fields=True)
         except PayloadError as error:
-            detail = (
-                str(error).removeprefix(f"{name}: ") if value == given else "The value does not fit this parameter."
-            )
+            detail = str(error).removeprefix(f"{name}: ") if value == given else "The value does not fit."
             raise InvalidEdit(detail, name) from None
 
     def check_kept_fields(self, given: Call, converted: Call) -> None:

@@ -63,9 +63,8 @@ def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status
     arguments = selection.model_dump(include={"spread", "subtasks", "accept_changes"}, exclude_none=True)
     with scope.time_limited_transaction(alias):
         change = bulk.create(alias, verb, task_search, arguments, reason="By the API", user_name=caller.name)
-    log_lines.API_BULK_BEGUN.log(
-        caller=caller.name, change_id=change.pk, verb=verb, search=search.redact(change.search)
-    )
+    shown = search.redact(change.search)
+    log_lines.API_BULK_BEGUN.log(caller=caller.name, change_id=change.pk, verb=verb, search=shown)
     return _run_step(alias, change, caller)
 
 

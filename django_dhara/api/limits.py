@@ -109,9 +109,7 @@ def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -
     """Show a limit, with its keys, the tasks that hold its permits, and the waiting tasks."""
     subject = _limit_subject(request, name, query)
     if subject.value and redaction.hides_key(name, subject.value):
-        raise Problem(
-            "invalid", "The keys of this limit are redacted, so they cannot be looked up. Omit `key`.", field="key"
-        )
+        raise Problem("invalid", "The keys are redacted, so they cannot be looked up. Omit `key`.", field="key")
     max_tasks = limit_stats.TASKS if get_caller(request).has_access(VIEW_TASKS) else 0
     with _read_transaction(subject.database) as execute:
         detail = limit_stats.read_limit_detail(

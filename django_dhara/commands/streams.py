@@ -77,7 +77,7 @@ class Output(io.RawIOBase):
 
 
 class _Scrubber(io.RawIOBase):
-    """Collects whole lines of one stream, however it is flushed, and passes them to the output once they are scrubbed."""
+    """Collects whole lines of one stream, however it is flushed, and passes them on once they are scrubbed."""
 
     name = Output.name
 

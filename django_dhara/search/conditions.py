@@ -188,7 +188,8 @@ def _match_any_argument(value: language.Value) -> Q:
     Only `args` and `kwargs` are searched. The rest of a payload may be private, like the body of an email.
     """
     other = value.text if _JSON_NUMBER.fullmatch(value.text) else _other_form(value)
-    values = f'{{"text": {json.dumps(value.text)}, "other": {other or json.dumps(value.text)}}}'
+    text = json.dumps(value.text)
+    values = f'{{"text": {text}, "other": {other or text}}}'
     sql_text = f"coalesce(jsonb_path_exists(payload, {_SEARCHED_PATH}, %s::jsonb, true), false)"
     bound = [*redaction.mail_functions()], _MAIL_HAS_VALUE, _HAS_VALUE, values
     is_visible = shows_part(

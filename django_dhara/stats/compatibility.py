@@ -39,6 +39,7 @@ from django_dhara.flows import inputs
 from django_dhara.models.tasks import AWAITING, IN_LINE, SUSPECTED, WAITING
 from django_dhara.tasks import positions, registry
 from django_dhara.tasks.arguments import value_checks
+from django_dhara.tasks.sensitive import find_secrets
 
 #: The budgets of the second and the third pass. A call costs 1, and 1 more for each `BYTES_PER_COST` of its payload.
 MAX_SHAPES, MAX_VALUES, BYTES_PER_COST = 100_000, 10_000, 250
@@ -185,6 +186,7 @@ class _Comparison:
         self._is_cut = False
         #: For each model and database, the function and the name of the calls that refer to each primary key.
         self._rows: dict[tuple[Any, str], dict[Any, list[tuple[str, str]]]] = defaultdict(lambda: defaultdict(list))
+        self._secret_keys: set[Any] = set()
 
     def run(self) -> None:
         shape_costs, value_costs = {}, {}
@@ -248,17 +250,20 @@ class _Comparison:
 
     def _compare_values(self, function: str, name: str, text: str) -> None:
         task, rows = self._tasks[function], list[RowKey]()
+        secrets = find_secrets(task, text)
         try:
             args, kwargs = _restore_call(task, text, rows)
             # A command cannot parse the placeholder for the result of another task.
             if not inputs.form_of(text) and (reason := _command_error(task, args, kwargs)):
-                self._add("signature", function, reason, name)
+                self._add("signature", function, secrets.mask(reason), name)
         except PayloadError as error:
-            self._add("type", function, str(error), name)
+            self._add("type", function, secrets.mask(str(error)), name)
         except InterfaceError:
             self._note(f"skipped argument values of {function}, because checking them queries the database")
         for model, database, key in rows:
             self._rows[model, database][key].append((function, name))
+            if secrets.mask(str(key)) != str(key):
+                self._secret_keys.add(key)
 
     def _report_missing_rows(self) -> None:
         missing = dict(self._find_missing_rows())
@@ -281,7 +286,7 @@ class _Comparison:
                 self._note(f"could not look up the rows of {label} ({type(error).__name__})")
                 continue
             for key in (key for key in calls if key not in existing):
-                detail = "" if is_redacting() else f" with the primary key {key}"
+                detail = "" if is_redacting() or key in self._secret_keys else f" with the primary key {key}"
                 yield from ((call, f"the {label}{detail} no longer exists") for call in calls[key])
 
     def _add(self, kind: Kind, function: str, reason: str, example: str, count: int = 1) -> None:

@@ -37,6 +37,14 @@ def find_secrets(task: DjangoTask | None, text: str, layout: str | None = None) 
     return Secrets(hides_keys=project.is_redacting())
 
 
+def all_as_secrets(text: str) -> Secrets:
+    """Treat every argument in a payload as a secret."""
+    with suppress(ValueError, RecursionError, LookupError, TypeError):  # then the error is about the payload's form
+        call = json.loads(text)
+        return Secrets([call["args"], call["kwargs"]], hides_keys=True)
+    return Secrets()
+
+
 def may_have_secrets(task: DjangoTask | None, text: str, layout: str | None = None) -> bool:
     """Check a payload without parsing it, so that it may be truncated."""
     return bool(_parameters(task).pattern or SECRET_NAME.search(layout or "") or SECRET_NAME.search(text))

@@ -71,6 +71,7 @@ class ArgumentField(forms.CharField):
         text = self._initial_text(stored) if stored and not is_hidden else ""
         is_optional = self.input.is_optional or parameter.default is not OMITTED or self.is_variadic
         hint = _("The current value is not shown. Leave the field empty to keep it.") if is_hidden else self.input.hint
+        placeholder = _("Unchanged") if is_hidden else self._describe_default(is_secret=is_secret)
         super().__init__(
             label=parameter.name,
             initial=text,
