@@ -17,6 +17,7 @@ from django.core.management import BaseCommand, CommandError, call_command, get_
 
 from django_dhara.compat import TaskResult
 from django_dhara.errors import ArgumentsError
+from django_dhara.tasks.sensitive import hide_secrets
 
 #: Options that a task may not use, because they affect the worker's process or its terminal.
 RESERVED = frozenset({"settings", "pythonpath", "force_color", "stdin", "stdout", "stderr"})
@@ -33,7 +34,7 @@ class Declaration:
     takes_arguments: bool
 
     def __str__(self) -> str:
-        return " ".join([self.name, *self.args])
+        return " ".join([self.name, *hide_secrets(None, {"args": [*self.args], "kwargs": {}})["args"]])
 
     def check_call(self, args: Sequence[Any], options: Mapping[str, Any]) -> None:
         """Validate a call when it is enqueued.

@@ -192,9 +192,7 @@ def _match_any_argument(value: language.Value) -> Q:
     values = f'{{"text": {text}, "other": {other or text}}}'
     sql_text = f"coalesce(jsonb_path_exists(payload, {_SEARCHED_PATH}, %s::jsonb, true), false)"
     bound = [*redaction.mail_functions()], _MAIL_HAS_VALUE, _HAS_VALUE, values
-    is_visible = shows_part(
-        "part.item IN (%s::jsonb, %s::jsonb)", json.dumps(value.text), other or json.dumps(value.text)
-    )
+    is_visible = shows_part("part.item IN (%s::jsonb, %s::jsonb)", text, other or text)
     return Q(RawSQL(sql_text, bound, BooleanField())) & is_visible  # noqa: S611 - the values are bound
 
 

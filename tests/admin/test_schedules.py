@@ -181,7 +181,7 @@ def test_arguments_are_redacted(client, settings):
     settings.DHARA = {"REDACT": "tests.admin.test_schedules.redact"}
     body = shown(client.get(page_of(schedule)))
     assert "secret" not in body
-    assert "Redacted by this project" in body
+    assert "redacted values are hidden" in body
 
 
 def redact(function, payload):

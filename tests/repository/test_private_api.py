@@ -128,6 +128,19 @@ def test_a_database_error_is_raised_by_an_object_that_knows_its_connection():
     assert "default" in find_failed_databases(raised.value)
 
 
+@relies_on("Django", "coroutine_functions_to_sensitive_variables co_name", "tasks/sensitive.py")
+def test_the_names_in_sensitive_variables_can_be_read_without_a_call():
+    """The admin has to know a function's secrets, but never calls it."""
+    from django.views.decorators.debug import sensitive_variables
+
+    from django_dhara.tasks.sensitive import _declared_names
+
+    async def coroutine(card): ...
+
+    for function in coroutine, lambda card: None:
+        assert [*_declared_names(sensitive_variables("card")(function))] == ["card"]
+
+
 @relies_on("Django", "in_atomic_block autocommit get_autocommit", "*")
 def test_a_connection_knows_whether_it_is_in_a_transaction(own):
     """Much depends on whether the caller has a transaction, and Django has no public way to ask."""
@@ -1540,6 +1553,7 @@ def test_a_function_can_declare_another_signature():
 #: Listed names that do not look private, and are looked for on every object.
 WATCHED = """
     __setstate__ base_stealth_options callHandlers co_name combinator combined_queries contains_over_clause
+    coroutine_functions_to_sensitive_variables
     context_to_thread_executor create_connection deferred_sql distinct_fields error_from_result get_new_connection
     get_openapi_schema getrefcount is_sliced missing_args_message notify_handler prep_address sanitize_address
     stealth_options validate_no_broken_transaction

@@ -77,9 +77,7 @@ class ArgumentField(forms.CharField):
             initial=text,
             strip=False,
             required=not (is_optional or (stored and not text)),
-            widget=self.input.widget(
-                text, _("Unchanged") if is_hidden else self._describe_default(is_secret=is_secret)
-            ),
+            widget=self.input.widget(text, placeholder),
             help_text=" ".join(filter(None, [_with_period(description), hint])),
         )
 
