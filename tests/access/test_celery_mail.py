@@ -36,7 +36,8 @@ def test_only_the_subject_and_the_recipients_are_shown(settings, payload, option
 
 
 def test_a_search_does_not_confirm_a_guess():
-    mail, other = a_task(function=NAME, payload=BY_POSITION), a_task(payload=BY_POSITION)
+    payload = {"args": [[MAIL], {"login": SECRET}], "kwargs": {}}
+    mail, other = a_task(function=NAME, payload=payload), a_task(payload=payload)
     for text in f'payload.0.0.body:"{BODY[:-5]}…"', SECRET:
         assert [*search.page("default", search.parse(text)).ids] == [other.pk]
     assert {*search.page("default", search.parse("root@shop.example")).ids} == {mail.pk, other.pk}

@@ -14,11 +14,12 @@ from django.core.management.sql import emit_post_migrate_signal
 from django.utils import timezone
 from django.views.decorators.debug import sensitive_variables
 
-from django_dhara import IdempotencyConflict, cancel, enqueue_many, schedules, search, task
+from django_dhara import cancel, enqueue_many, schedules, search, task
 from django_dhara.access import redaction
 from django_dhara.api.guesses import MAX_CONFLICTS
 from django_dhara.conf.options import read_options
 from django_dhara.encoding.masking import Secrets
+from django_dhara.errors import IdempotencyConflict
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import capture
 from django_dhara.models import Attempt, BulkChange, Task
@@ -123,7 +124,7 @@ def test_a_search_does_not_match_a_value_that_contains_a_secret(db):
     text = json.dumps(json.dumps({"a": "x" * 40})[:37] + "…", ensure_ascii=False)
     assert [*map(found, [f"payload.config:{text}", f'host="{start}hun…"', "key:khunt*"])] == [0, 0, 0]
     assert [*map(found, [f'host="{start[:40]}…"', "config.same=7", "7"])] == [1, 1, 1]
-    with pytest.raises(search.SearchError, match="“config.password”, because it is a secret"):
+    with pytest.raises(search.SearchError, match="password”, because it is a secret"):
         search.parse("config.password=x")
 
 

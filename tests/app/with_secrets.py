@@ -44,7 +44,7 @@ async def leak_async(customer, card):
     fail(card)
 
 
-@task(limits=[Limit(1, per="api_key", name="secret-keys"), Breaker(1, on=ConnectionError, per="api_key")])
+@task(limits=[Limit(1, per="api_key", name="secret-keys"), Breaker(ConnectionError, per="api_key")])
 def call_provider(customer, api_key):
     fail(api_key)
 

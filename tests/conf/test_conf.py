@@ -77,7 +77,7 @@ def test_text_options_accept_only_strings(name):
 
 
 def test_each_kind_of_option_is_in_the_tables_above():
-    others = ("hooks", "routes", "unchecked_functions", "heartbeat_url")  # tests/alerts has the last one
+    others = ("hooks", "routes", "unchecked_functions", "listen_dsn", "heartbeat_url")  # these have own tests
     assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, *CHOICES, *others]) == sorted(conf.OPTIONS)
 
 

@@ -64,7 +64,7 @@ def plant():
     leak_async.enqueue("Ann Lee", CARD)
     rehearse.enqueue(f"--password={PASSWORD}")
     rehearse.enqueue("--password", PASSWORD)
-    for _ in range(2):
+    for _ in range(12):
         call_provider.enqueue("Ann Lee", KEY)
     publish(with_secrets.SIGNED_UP, customer="Ann Lee", card=CARD, password=PASSWORD)
     return schedules.set("secret", "@yearly", leak.bind("Ann Lee", CARD, config=config))
@@ -106,7 +106,7 @@ def test_a_planted_secret_appears_nowhere(crew, tmp_path, flags):
     observed = {"DHARA_TEST_LOG_LEVEL": "DEBUG", "DHARA_TEST_EVENTS": events, "DHARA_TEST_SPANS": spans}
     worker = crew.start(*flags, **env, **observed, DHARA_KEEP_LOGS="always")
     until(lambda: not Task.objects.exclude(function=call_provider.module_path).filter(finished_at=None).exists())
-    worker.says("The breaker")
+    worker.says("for a hidden key")
     assert worker.stop() == 0
     assert sorted(Task.objects.filter(function=leak.module_path).values_list("state", flat=True)) == [
         *("CANCELED", "COMPLETED", "COMPLETED", "DEAD")
