@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from django.core.management import BaseCommand, CommandError, call_command, get_
 
 from django_dhara.compat import TaskResult
 from django_dhara.errors import ArgumentsError
-from django_dhara.tasks.sensitive import hide_secrets
+from django_dhara.tasks.sensitive import find_secrets, hide_secrets
 
 #: Options that a task may not use, because they affect the worker's process or its terminal.
 RESERVED = frozenset({"settings", "pythonpath", "force_color", "stdin", "stdout", "stderr"})
@@ -59,7 +60,9 @@ class Declaration:
         try:
             return self._check(args, options, is_complete=is_complete, is_input=is_input)
         except (CommandError, TypeError, ValueError) as error:
-            raise ArgumentsError(f"manage.py {self}: {str(error).removeprefix('Error: ')}") from None
+            call = json.dumps({"args": [*self.args, *args], "kwargs": {**options}}, default=str)
+            reason = find_secrets(None, call).mask(str(error).removeprefix("Error: "))
+            raise ArgumentsError(f"manage.py {self}: {reason}") from None
 
     def _check(
         self, args: Sequence[Any], options: Mapping[str, Any], *, is_complete: bool, is_input: bool

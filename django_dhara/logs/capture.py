@@ -35,7 +35,7 @@ _is_handling: ContextVar[bool] = ContextVar("dhara_is_handling_record", default=
 #: The process in which `install()` was called. A process that a function forks cannot reach the worker's buffers.
 _process: int | None = None
 _formatter = logging.Formatter()
-_UNMASKED_FIELDS = vars(logging.LogRecord("", 0, "", 0, "", (), None)).keys() - {"exc_info", "exc_text"}
+_UNMASKED_FIELDS = vars(logging.LogRecord("", 0, "", 0, "", (), None)).keys() - {"args", "exc_info", "exc_text"}
 
 
 def install() -> None:

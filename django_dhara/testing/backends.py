@@ -179,6 +179,10 @@ class MemoryBackend(QueueBackend):
             if isinstance(backend := task.get_backend(), MemoryBackend):
                 backend.keep([follower_row(task, ended.id, ended.metadata)])
         ended.is_followed = True
+        self.erase()
+
+    def erase(self) -> None:
+        """Erase the tasks with `erase=True` that no other task needs."""
         erase_unneeded(_combined_memory().entries)
 
     def keep(self, rows: list[Row]) -> list[TaskResult]:

@@ -120,7 +120,8 @@ class MemorySteps:
         raise NotImplementedError
 
     def release_calls(self, name: str) -> None:
-        """Do nothing, because in-memory tasks are not pruned."""
+        """Erase the called tasks that ask for it. In-memory tasks are not pruned."""
+        self._backend.erase()
 
     def reset_budgets(self) -> bool:
         return True

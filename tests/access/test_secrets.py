@@ -29,7 +29,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all
 from tests.admin.test_correct import submit
 from tests.app.models import Parcel
-from tests.app.with_secrets import fail, leak, leak_async, log_in
+from tests.app.with_secrets import fail, leak, leak_async, log_in, rehearse
 from tests.support.admin import LIST, a_client, group_of, page_of, shown
 from tests.support.api import Api, a_secret, problem
 from tests.support.rows import a_task
@@ -135,7 +135,7 @@ def test_an_object_is_not_found_as_a_secret(db):
 
 
 def test_secrets_are_hidden_after_redact_has_run(settings):
-    settings.DHARA = {"REDACT": "tests.access.test_redaction.without_cards"}
+    settings.DHARA = {"REDACT": "tests.access.test_celery_mail.unchanged"}
     text = json.dumps({"args": [f"a {SECRET}"], "kwargs": {"password": SECRET}})
     shown_arguments = json.loads(redaction.redact_arguments("shop.pay", text).text)
     assert (shown_arguments["args"], shown_arguments["kwargs"]["password"]) == (["a …"], "…")
@@ -239,6 +239,11 @@ def test_a_default_and_the_result_of_another_task_are_masked_in_errors(request, 
     assert "hunter" not in str(raised.value)
 
 
+def test_a_command_that_rejects_its_arguments_does_not_quote_a_secret():
+    with pytest.raises(TypeError, match="unrecognized arguments: --password=…"):
+        rehearse.enqueue("word", "--password=hunter2")
+
+
 def test_an_error_that_was_stored_unmasked_is_shown_masked(db):
     result = connect.enqueue("a", {})
     run_all(raise_errors=False)
@@ -261,7 +266,7 @@ def test_code_reads_back_the_real_values(request, backend):
 def test_an_idempotency_conflict_quotes_no_hidden_argument(db, settings, setting):
     settings.DHARA, keyed = setting, log_in.using(idempotency_key=f"k{SECRET}")
     keyed.enqueue("ann", SECRET)
-    for calls in [keyed.bind("bob", SECRET)], [keyed.bind("eve", SECRET), keyed.bind("bob", SECRET)]:
+    for calls in [keyed.bind("bob", SECRET)], [keyed.bind("bobby", SECRET), keyed.bind("bob", SECRET)]:
         with pytest.raises(IdempotencyConflict) as raised:
             enqueue_many(calls)
         assert ("hunter" in str(raised.value), "bob" in str(raised.value)) == (False, not setting)

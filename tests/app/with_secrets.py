@@ -21,7 +21,7 @@ def leak(context, customer, card, password="", config=None, then="return"):
     text = f"{customer} {card} {password} {config}"
     logger.warning("Charging %s", text, extra={"text": text})
     context.progress({"message": text})
-    context.checkpoint({"text": text})
+    context.save_checkpoint({"text": text})
     context.step("echo", lambda: text)
     if then == "fail":
         try:

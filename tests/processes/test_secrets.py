@@ -11,7 +11,7 @@ from django.contrib.admin.utils import quote
 from django.core.management import get_commands
 from django.urls import URLResolver, reverse
 
-import django_dhara
+import django_dhara.api.routes
 from django_dhara import publish, schedules
 from django_dhara.access import tokens
 from django_dhara.admin.task_page.task_data import DOCUMENTS
@@ -62,8 +62,8 @@ def plant():
         keyed = leak.using(idempotency_key=f"{then}-{PASSWORD}", metadata={"note": CARD})
         keyed.enqueue("Ann Lee", CARD, password=PASSWORD, config=config, then=then)
     leak_async.enqueue("Ann Lee", CARD)
-    rehearse.enqueue(f"--password={PASSWORD}")
-    rehearse.enqueue("--password", PASSWORD)
+    rehearse.enqueue("--", f"--password={PASSWORD}")
+    rehearse.enqueue("--", "--password", PASSWORD)
     for _ in range(12):
         call_provider.enqueue("Ann Lee", KEY)
     publish(with_secrets.SIGNED_UP, customer="Ann Lee", card=CARD, password=PASSWORD)
