@@ -302,7 +302,7 @@ def test_the_api_keeps_secrets_that_are_sent_back_masked(db):
     assert Task.objects.get().payload["kwargs"] == schedules.get("s").payload["kwargs"] == expected
     event = {"topic": "secrets.signed_up", "payload": {"customer": "ann", "card": "…", "password": "a"}}
     for refused in api.post("/tasks", body), api.post("/events", event):
-        assert "placeholder of a secret" in str(problem(refused, 422))
+        assert "placeholder of a secret" in str(problem(refused, 400))
 
 
 def test_the_form_of_a_new_call_shows_no_default_and_refuses_the_mask(db):
@@ -354,14 +354,14 @@ def test_the_admin_log_of_a_bulk_change_has_no_arguments(db):
 
 @pytest.mark.parametrize("is_set_before", [True, False])
 def test_with_redact_a_missing_row_is_not_named(db, settings, is_set_before):
-    result = weigh.enqueue(Parcel.objects.create(pk=77123))
+    result = weigh.enqueue(parcel := Parcel.objects.create())
     Parcel.objects.all().delete()
     settings.DHARA = {"REDACT": HIDE_ALL} if is_set_before else {}
     run_all(raise_errors=False)
-    assert ("77123" in Attempt.objects.get().traceback) is not is_set_before
+    assert (str(parcel.pk) in Attempt.objects.get().traceback) is not is_set_before
     settings.DHARA, client, row = {"REDACT": HIDE_ALL}, a_client("view_task"), Task.objects.get()
     for page in [*map(client.get, [LIST, page_of(row), group_of(row)]), Api(a_secret()).get(f"/tasks/{result.id}")]:
-        assert "key 77123" not in page.text
+        assert f"key {str(parcel.pk)[:8]}" not in page.text
         assert "with the primary key" in page.text
 
 

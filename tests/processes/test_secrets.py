@@ -112,7 +112,8 @@ def test_a_planted_secret_appears_nowhere(crew, tmp_path, flags):
         *("CANCELED", "COMPLETED", "COMPLETED", "DEAD")
     ]
     texts = {"worker": worker.log, "Sentry": events.read_text(), "OpenTelemetry": spans.read_text()}
-    assert all("Ann Lee …" in text for text in texts.values())
+    assert [place for place, text in texts.items() if "key=Ann Lee" not in text] == []
+    assert not texts["Sentry"].count('"card": "\''), "a short secret would not be masked among the local variables"
 
     change = BulkChange.objects.create(verb="revive", search=f"payload.card:{CARD}", user_name="operator")
     for model, found in rows().items():

@@ -58,7 +58,10 @@ def _isolate_run(run: tracing.TracedRun) -> Iterator[None]:
 
 
 def _mask_event(run: ref[tracing.TracedRun], event: Event, hint: Hint) -> Event:
-    return current.secrets.mask_value(event) if (current := run()) else event
+    """Mask a run's secrets. Local variables are left out, since a short secret cannot be recognized among them."""
+    if (current := run()) and current.secrets:
+        event = current.secrets.mask_value(arguments.without_arguments(event, hint))
+    return event
 
 
 @contextmanager
