@@ -43,7 +43,7 @@ class BulkChange(models.Model):
         constraints = (readable("dhara_bulk_change_times", "created_at", "changed_at", "stopped_at", "finished_at"),)
 
     def __str__(self) -> str:
-        return f"{self.verb} {self.search}"
+        return f"{self.verb} {self.pk}"  # the search may quote a hidden argument
 
     @property
     def spread(self) -> float:

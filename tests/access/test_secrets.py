@@ -336,6 +336,7 @@ def test_an_earlier_bulk_change_does_not_reveal_hidden_arguments(db, settings, s
     client = a_client(superuser=True)
     change = BulkChange.objects.create(verb="revive", search=f"state:dead {text}")
     LogEntry.objects.log_actions(client.user.pk, [change], 1)
+    LogEntry.objects.update(object_repr=f"revive {change.search}")  # as table format 6 has it
     emit_post_migrate_signal(0, False, "default")
     settings.DHARA, changes = setting, "/admin/dhara/bulkchange/"
     pages = [*map(client.get, ["/admin/", changes, f"{changes}{change.pk}/change/"])]

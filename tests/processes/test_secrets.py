@@ -98,32 +98,12 @@ def admin_addresses(examples):
         yield f"{reverse('admin:dhara_task_dead_group')}?{group}"
 
 
-@pytest.mark.parametrize("flags", [(), ("--processes=1",)], ids=["threads", "processes"])
-def test_a_planted_secret_appears_nowhere(crew, tmp_path, flags):
-    schedule, events, spans = plant(), tmp_path / "events", tmp_path / "spans"
-    project = {"TASK_MODULES": [with_secrets.__name__], "SENTRY_ARGUMENTS": True}
-    env = {"DHARA_TEST_SETTINGS": json.dumps(project)}
-    observed = {"DHARA_TEST_LOG_LEVEL": "DEBUG", "DHARA_TEST_EVENTS": events, "DHARA_TEST_SPANS": spans}
-    worker = crew.start(*flags, **env, **observed, DHARA_KEEP_LOGS="always")
-    until(lambda: not Task.objects.exclude(function=call_provider.module_path).filter(finished_at=None).exists())
-    worker.says("for a hidden key")
-    assert worker.stop() == 0
-    assert sorted(Task.objects.filter(function=leak.module_path).values_list("state", flat=True)) == [
-        *("CANCELED", "COMPLETED", "COMPLETED", "DEAD")
-    ]
-    texts = {"worker": worker.log, "Sentry": events.read_text(), "OpenTelemetry": spans.read_text()}
-    assert [place for place, text in texts.items() if "key=Ann Lee" not in text] == []
-    assert not texts["Sentry"].count('"card": "\''), "a short secret would not be masked among the local variables"
-
-    change = BulkChange.objects.create(verb="revive", search=f"payload.card:{CARD}", user_name="operator")
-    for model, found in rows().items():
-        for row in map(json.loads, found):
-            is_key = model.startswith(("Limit", "Breaker", "Slot")) and model != "Slot"
-            whole = {"value"} if model == "Step" and row["state"] == "FAILED" else set()
-            whole = {"key"} if is_key else WHOLE.get(model, set()) - whole
-            texts |= {f"{model}.{name} {uuid4()}": str(value) for name, value in row.items() if name not in whole}
-
-    ids, workers = [*Task.objects.values_list("id", flat=True)], [*Worker.objects.values_list("id", flat=True)]
+def read_routes(schedule, change):
+    """Return the response of each route of the admin and the API that can be read, for each kind of task."""
+    tasks = Task.objects.order_by("function", "state", "idempotency_key").distinct(
+        "function", "state", "idempotency_key"
+    )
+    ids, workers = [*tasks.values_list("id", flat=True)], [*Worker.objects.values_list("id", flat=True)]
     limits = [limit.name for limit in call_provider.limits]
     examples = {
         "task": ids,
@@ -149,14 +129,45 @@ def test_a_planted_secret_appears_nowhere(crew, tmp_path, flags):
         assert 200 in {response.status_code for response in found.values()}, path
         responses |= found
     assert not [address for address, response in responses.items() if response.status_code >= 500]
-    texts |= {address: response.text for address, response in responses.items()}
+    texts = {address: response.text for address, response in responses.items()}
     assert all("Ann Lee" in texts[address] for address in ("/admin/dhara/task/", "/events"))
+    return texts
 
+
+def run_commands(crew, env):
     assert COMMANDS.keys() == {name for name, app in get_commands().items() if app == django_dhara.__name__}
     for words in [["check", "--database=default"], *([name, *each] for name in COMMANDS for each in COMMANDS[name])]:
-        if not flags:  # the commands read the same rows in both cases
-            (process := crew.run(*words, **env)).ends()
-            texts[" ".join(words).replace(SECRET, "")] = process.log
+        (process := crew.run(*words, **env)).ends()
+        yield " ".join(words).replace(SECRET, ""), process.log
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes=1",)], ids=["threads", "processes"])
+def test_a_planted_secret_appears_nowhere(crew, tmp_path, flags):
+    schedule, events, spans = plant(), tmp_path / "events", tmp_path / "spans"
+    project = {"TASK_MODULES": [with_secrets.__name__], "SENTRY_ARGUMENTS": True}
+    env = {"DHARA_TEST_SETTINGS": json.dumps(project)}
+    observed = {"DHARA_TEST_LOG_LEVEL": "DEBUG", "DHARA_TEST_EVENTS": events, "DHARA_TEST_SPANS": spans}
+    worker = crew.start(*flags, **env, **observed, DHARA_KEEP_LOGS="always")
+    until(lambda: not Task.objects.exclude(function=call_provider.module_path).filter(finished_at=None).exists())
+    worker.says("for a hidden key")
+    assert worker.stop() == 0
+    assert sorted(Task.objects.filter(function=leak.module_path).values_list("state", flat=True)) == [
+        *("CANCELED", "COMPLETED", "COMPLETED", "DEAD")
+    ]
+    texts = {"worker": worker.log, "Sentry": events.read_text(), "OpenTelemetry": spans.read_text()}
+    assert [place for place, text in texts.items() if "key=Ann Lee" not in text] == []
+    assert not texts["Sentry"].count('"card": "\''), "a short secret would not be masked among the local variables"
+
+    change = BulkChange.objects.create(verb="revive", search=f"payload.card:{CARD}", user_name="operator")
+    for model, found in rows().items():
+        for row in map(json.loads, found):
+            is_key = model.startswith(("Limit", "Breaker", "Slot")) and model != "Slot"
+            whole = {"value"} if model == "Step" and row["state"] == "FAILED" else set()
+            whole = {"key"} if is_key else WHOLE.get(model, set()) - whole
+            texts |= {f"{model}.{name} {uuid4()}": str(value) for name, value in row.items() if name not in whole}
+
+    if not flags:  # pages and commands read the same rows in both cases
+        texts |= read_routes(schedule, change) | dict(run_commands(crew, env))
     assert not {
         place: re.findall(f".{{0,60}}{SECRET[:12]}", text)[:2] for place, text in texts.items() if SECRET[:12] in text
     }
