@@ -120,8 +120,7 @@ class MemorySteps:
         raise NotImplementedError
 
     def release_calls(self, name: str) -> None:
-        """Erase the called tasks that ask for it. In-memory tasks are not pruned."""
-        self._backend.erase()
+        """Do nothing, because in-memory tasks are not pruned."""
 
     def reset_budgets(self) -> bool:
         return True
@@ -177,6 +176,9 @@ class EntrySteps(MemorySteps):
             None if entry.result.erased else CalledTask(entry.claim.function, entry.claim.payload or "")
             for entry in self._entry.called[name]
         ]
+
+    def release_calls(self, name: str) -> None:
+        self._backend.erase()
 
     def reset_budgets(self) -> bool:
         claim = self._entry.claim
