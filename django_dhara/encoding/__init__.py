@@ -13,6 +13,7 @@ spellings.py       parses single values, such as dates and primary keys
 user_text.py       reads the numbers, times and lists that people type
 annotations.py     finds the classes that appear in a function's annotations
 stored_options.py  the options and marks that are stored in a task's metadata
+masking.py         recognizes the names of secrets, and masks their values in texts
 private.py         the part of a payload that is never shown
 ids.py             new ids
 """

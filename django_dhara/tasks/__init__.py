@@ -14,6 +14,7 @@ schedule_times.py  calculates when a schedule is due
 arguments.py       checks the arguments of a call against the function
 parameters.py      the names and positions of the parameters of task functions
 positions.py       notices that a deploy has moved positional arguments
+sensitive.py       finds the secrets among the arguments of a call
 scopes.py          the scope of keys, such as a tenant
 after.py           the value of `using(after=..., when=...)`
 calls.py           `enqueue_many()`
