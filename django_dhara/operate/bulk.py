@@ -196,7 +196,9 @@ def _with_upstreams_first(
         upstreams = [id_ for (id_,) in execute(_UPSTREAMS, parameters)]
         # The next step repeats that query, so each step takes at least a fixed share of its rows.
         for chunk in sql.chunks(upstreams, max(batch, len(upstreams) // 20)):
-            if matching_ids := list(failed.filter(id__in=chunk).values_list("id", flat=True)):
+            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):  # the planner overestimates searches by argument
+                matching_ids = list(failed.filter(id__in=chunk).values_list("id", flat=True))
+            if matching_ids:
                 yield matching_ids, change.cursor
         revived = {id_ for (id_,) in execute(_REVIVED_AHEAD, parameters)}
         yield [id_ for id_ in ids if id_ not in revived], cursor
