@@ -59,17 +59,19 @@ def _guard_going_back(using: str, plan: Any = None, **kwargs: Any) -> None:
 
 def _redact_admin_log(using: str, apps: Any = None, **kwargs: Any) -> None:
     """Up to table format 6, the entries of bulk changes quote arguments, and Django's *Recent actions* shows them."""
+    from django.db.models import CharField, F, Value
+    from django.db.models.functions import Concat, Left, StrIndex
+
     try:
         entries = (apps or global_apps).get_model("admin", "LogEntry").objects.using(using)
     except LookupError:  # the admin is not installed, or not migrated yet
         return
     if router.allow_migrate_model(using, entries.model):
-        from django_dhara.search import redact
-
-        for entry in entries.filter(content_type__app_label="dhara", content_type__model="bulkchange"):
-            verb, space, text = entry.object_repr.partition(" ")
-            if (redacted := redact(text, always=True)) != text:
-                entries.filter(pk=entry.pk).update(object_repr=f"{verb}{space}{redacted}"[:200])
+        changes = entries.filter(content_type__app_label="dhara", content_type__model="bulkchange")
+        verb = Left("object_repr", StrIndex("object_repr", Value(" ")))
+        changes.exclude(object_repr__endswith=F("object_id")).update(
+            object_repr=Concat(verb, "object_id", output_field=CharField())
+        )
 
 
 def _opt_out_of_query_caches() -> None:

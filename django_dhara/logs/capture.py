@@ -79,8 +79,8 @@ def _mask_record(record: logging.LogRecord, secrets: Secrets) -> None:
             record.msg = secrets.mask_value(record.msg)
         elif (masked := secrets.mask(message := record.getMessage())) != message:
             record.msg, record.args = masked, ()
-    for name in vars(record).keys() - _UNMASKED_FIELDS:
-        setattr(record, name, secrets.mask_value(getattr(record, name)))
+    fields = vars(record)
+    fields.update({name: secrets.mask_value(fields[name]) for name in fields.keys() - _UNMASKED_FIELDS})
 
 
 def is_handling_record() -> bool:

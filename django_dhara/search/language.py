@@ -360,20 +360,20 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     return Search(tuple(terms))
 
 
-def redact(text: str, *, always: bool = False) -> str:
-    """Mask the values of a stored search that are hidden today. With `always`, mask all that may be arguments."""
-    return " ".join(_redact_word(word, always=always) for word in _split_words(text))
+def redact(text: str) -> str:
+    """Mask the values of a stored search that are hidden today."""
+    return " ".join(map(_redact_word, _split_words(text)))
 
 
-def _redact_word(match: re.Match[str], *, always: bool) -> str:
-    word, hides_arguments = match[0], always or redaction.is_redacting()
+def _redact_word(match: re.Match[str]) -> str:
+    word, hides_arguments = match[0], redaction.is_redacting()
     if not (field := re.match(rf"-?({_NAME.pattern}):", word)):
         names_function = any(word.removeprefix("-") in task.module_path for task in registry.importable())
         return MASK if hides_arguments and not names_function else word
     if field[1].startswith(PAYLOAD):
         is_hidden = hides_arguments or any(map(sensitive.is_secret_anywhere, field[1].split(".")[1:]))
     else:
-        is_hidden = field[1] == "object" and (always or (hides_arguments and _parse_term(match, []) is None))
+        is_hidden = field[1] == "object" and hides_arguments and _parse_term(match, []) is None
     return field[0] + MASK if is_hidden else word
 
 

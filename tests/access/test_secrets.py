@@ -339,7 +339,8 @@ def test_an_earlier_bulk_change_does_not_reveal_hidden_arguments(db, settings, s
     LogEntry.objects.update(object_repr=f"revive {change.search}")  # as table format 6 has it
     emit_post_migrate_signal(0, False, "default")
     settings.DHARA, changes = setting, "/admin/dhara/bulkchange/"
-    pages = [*map(client.get, ["/admin/", changes, f"{changes}{change.pk}/change/"])]
+    assert f">revive {change.pk}<" in client.get("/admin/").text
+    pages = [*map(client.get, [changes, f"{changes}{change.pk}/change/"])]
     for page in [*pages, Api(a_secret()).get(f"/changes/{change.pk}")]:
         assert ("state:dead" in page.text, "777123" in page.text) == (True, False), page.request["PATH_INFO"]
     assert "state:dead" not in client.get(f"{changes}?q=7771").text
@@ -350,7 +351,7 @@ def test_the_admin_log_of_a_bulk_change_has_no_arguments(db):
     data = {"action": "cancel", "select_across": "1", "_selected_action": Task.objects.get().pk, "confirmed": "yes"}
     a_client(superuser=True).post(f"{LIST}?q=count%3D777123", data)
     assert BulkChange.objects.get().search == "payload.count:777123"
-    assert LogEntry.objects.get().object_repr == "cancel payload.count:…"
+    assert LogEntry.objects.get().object_repr == f"cancel {BulkChange.objects.get().pk}"
 
 
 @pytest.mark.parametrize("is_set_before", [True, False])

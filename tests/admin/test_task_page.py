@@ -213,7 +213,7 @@ def test_arguments_are_redacted_on_the_page_and_in_the_download(client, settings
     for response in (seen, whole):
         assert b"4111" not in response.content
         assert b"hidden" in response.content
-    assert "redaction rules have been applied." in shown(seen)
+    assert "redacted values are hidden." in shown(seen)
 
 
 @pytest.mark.parametrize("hook", ["broken", "not_there"])

@@ -11,7 +11,6 @@ from uuid import UUID
 from django.contrib import admin, messages
 from django.contrib.admin.models import ADDITION, CHANGE, LogEntry
 from django.contrib.auth import get_user_model
-from django.contrib.contenttypes.models import ContentType
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
@@ -102,19 +101,9 @@ def _action_of(change: Any) -> TaskAction | None:
 
 
 def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write an admin log entry. The message is not translated, because it is stored in the database.
-
-    The entry has no arguments, because Django's *Recent actions* would still show them after `REDACT` has been set.
-    """
+    """Write an admin log entry. The message is not translated, because it is stored in the database."""
     with override("en"):
-        LogEntry.objects.create(
-            user_id=user_id,
-            content_type=ContentType.objects.get_for_model(BulkChange),
-            object_id=str(change.pk),
-            object_repr=f"{change.verb} {visible(search.redact(change.search, always=True))[:150]}",
-            action_flag=flag,
-            change_message=message().strip(),
-        )
+        LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
 
 
 def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
