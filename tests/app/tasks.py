@@ -77,9 +77,9 @@ async def aenqueue_another(name):
 
 
 @task
-def fail_with(secret):
-    """Fail with a secret in an argument and in a local variable. Error reports must contain neither."""
-    hidden = f"{secret} again"
+def fail_with(text):
+    """Fail with a text in an argument and in a local variable. Error reports must contain neither."""
+    hidden = f"{text} again"
     raise LookupError(len(hidden))
 
 

@@ -38,9 +38,9 @@ BACKENDS = {"real": "django_dhara.backend.DharaBackend", "memory": "django_dhara
 
 
 @task(takes_context=True, backoff=3600)
-def fails_halfway(context, secret):
-    context.progress({"done": 1, "of": 2, "message": "<b>resizing</b>\nsecret", "card": secret})
-    raise ValueError(secret)
+def fails_halfway(context, text):
+    context.progress({"done": 1, "of": 2, "message": "<b>resizing</b>\nsecret", "card": text})
+    raise ValueError(text)
 
 
 @task(takes_context=True)
