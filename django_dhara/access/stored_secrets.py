@@ -51,7 +51,7 @@ def shows_part(condition: str, *values: object) -> Q:
     A task that may have secrets passes only if one of its values meets the condition, and has no secret in it.
 
     Args:
-        condition: SQL about the value's `path` in the payload, and the `item` itself as jsonb.
+        condition: SQL about the value's `path` in the payload, and the `item` itself as jsonb. It may use `secret`.
         values: its parameters.
     """
     is_visible = f"NOT EXISTS (SELECT FROM secret WHERE {_REVEALS})"

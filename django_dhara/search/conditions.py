@@ -149,7 +149,8 @@ def _match_argument(path: list[str], value: language.Value) -> Q:
 def _match_visible(path: list[str], value: language.Value) -> Q:
     # A longer prefix than the list shows could be extended letter by letter, into a secret that is spelled differently.
     is_probe = _is_prefix(value) and len(value.text) > _SHOWN_LENGTH + 1
-    return _match_path(path, value) & shows_part("part.path = %s::text[]", [] if is_probe else _full_path(path))
+    condition = "part.path = %s::text[]" + " AND NOT EXISTS (SELECT FROM secret)" * is_probe
+    return _match_path(path, value) & shows_part(condition, _full_path(path))
 
 
 def _is_prefix(value: language.Value) -> bool:
