@@ -11,7 +11,6 @@ from weakref import WeakKeyDictionary
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks.parameters import parameters_of
-from django_dhara.tasks.sensitive import is_secret_parameter
 
 #: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with
 #: `**kwargs`.
@@ -65,6 +64,8 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
 
 
 def _shown(task: DjangoTask, parameter: Parameter) -> Parameter:
+    from django_dhara.tasks.sensitive import is_secret_parameter
+
     is_hidden = parameter.default not in (None, parameter.empty) if is_secret_parameter(task, parameter.name) else False
     return parameter.replace(default=...) if is_hidden else parameter
 

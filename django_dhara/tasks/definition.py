@@ -33,7 +33,6 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
-from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:
@@ -291,6 +290,8 @@ class Call(Generic[R]):
     _is_bound: bool = field(default=False, init=False, repr=False, compare=False)
 
     def __repr__(self) -> str:
+        from django_dhara.tasks.sensitive import hide_secrets
+
         shown = hide_secrets(self.task, {"args": [*map(to_plain, self.args)], "kwargs": to_plain({**self.kwargs})})
         return f"Call(task={self.task!r}, args={tuple(shown['args'])!r}, kwargs={shown['kwargs']!r})"
 

@@ -12,13 +12,15 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from uuid import UUID
 
-from django_dhara.encoding.masking import Secrets
 from django_dhara.encoding.payload import OWN_KEYS, TRACE_KEY
 from django_dhara.states import Outcome
 from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.encoding.masking import Secrets
 
 #: The trace context that links a run to the code that enqueued it, as headers such as `traceparent`.
 Carrier = Mapping[str, str]

@@ -27,10 +27,9 @@ from django_dhara.run import execution
 from django_dhara.search.conditions import conditions
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all
-from tests.admin.test_correct import submit
 from tests.app.models import Parcel
 from tests.app.with_secrets import fail, leak, leak_async, log_in, rehearse
-from tests.support.admin import LIST, a_client, group_of, page_of, shown
+from tests.support.admin import LIST, a_client, button, group_of, page_of, shown
 from tests.support.api import Api, a_secret, problem
 from tests.support.rows import a_task
 from tests.support.runs import a_run
@@ -63,6 +62,13 @@ def redeem(token: Parcel): ...
 
 def found(text):
     return Task.objects.filter(conditions(search.parse(text), "default", timezone.now())).count()
+
+
+def submit(client, action, row, **arguments):
+    page = client.get(button(action, row)).context
+    data = {field.html_name: field.value() or "" for field in page["arguments"]} | page["hidden"]
+    data |= {f"argument-{name}": text for name, text in arguments.items()}
+    return client.post(button(action, row), data, follow=True)
 
 
 def shown_call(result):

@@ -1587,6 +1587,7 @@ NOT_CHECKED_AT_START = {
     "They are imported, so a missing one is reported at once, and no guarantee rests on their details.": """
         django.db.models.fields.json.* django.urls.* django.utils.* django_tasks.utils.*
     """,
+    "Without it, looking up a task's secrets raises, so none is shown.": "coroutine_functions_to_sensitive_variables",
     "Only the admin and the HTTP API use them.": """
         django.contrib.admin.* django.forms.* _body _changelist_filters _popup _registry _reject _to_field get_app_list
         path
