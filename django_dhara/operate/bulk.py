@@ -82,7 +82,7 @@ def create(
         change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
         if change.spread:
             found = conditions(search.parse(change.search, is_kept=True), alias, change.created_at) & _CHANGED_BY[verb]
-            with sql.time_limit(alias, COUNT_SECONDS):
+            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):
                 change.arguments["spread"]["total"] = Task.objects.using(alias).filter(found).count()
         change.save(using=alias, update_fields=["search", "cursor", "arguments"])
     return change
@@ -196,7 +196,9 @@ def _with_upstreams_first(
         upstreams = [id_ for (id_,) in execute(_UPSTREAMS, parameters)]
         # The next step repeats that query, so each step takes at least a fixed share of its rows.
         for chunk in sql.chunks(upstreams, max(batch, len(upstreams) // 20)):
-            if matching_ids := list(failed.filter(id__in=chunk).values_list("id", flat=True)):
+            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):  # the planner overestimates searches by argument
+                matching_ids = list(failed.filter(id__in=chunk).values_list("id", flat=True))
+            if matching_ids:
                 yield matching_ids, change.cursor
         revived = {id_ for (id_,) in execute(_REVIVED_AHEAD, parameters)}
         yield [id_ for id_ in ids if id_ not in revived], cursor

@@ -18,6 +18,7 @@ from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
+from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import ScheduleError
 from django_dhara.tasks import celery_hints, registry
 from django_dhara.tasks.after import After, When, to_after
@@ -291,6 +292,12 @@ class Call(Generic[R]):
     private: str = field(default="", repr=False, kw_only=True)
     # Whether `bind()` has copied the arguments already.
     _is_bound: bool = field(default=False, init=False, repr=False, compare=False)
+
+    def __repr__(self) -> str:
+        from django_dhara.tasks.sensitive import hide_secrets
+
+        shown = hide_secrets(self.task, {"args": [*map(to_plain, self.args)], "kwargs": to_plain({**self.kwargs})})
+        return f"Call(task={self.task!r}, args={tuple(shown['args'])!r}, kwargs={shown['kwargs']!r})"
 
 
 @overload

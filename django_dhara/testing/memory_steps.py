@@ -177,6 +177,9 @@ class EntrySteps(MemorySteps):
             for entry in self._entry.called[name]
         ]
 
+    def release_calls(self, name: str) -> None:
+        self._backend.erase()
+
     def reset_budgets(self) -> bool:
         claim = self._entry.claim
         claim.failures = claim.lost = claim.interrupted = 0

@@ -21,7 +21,7 @@ from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.logs import warn
 from django_dhara.run import cutoff, execution, stops
-from django_dhara.run.announcements import HeldException
+from django_dhara.run.announcements import HeldException, clear_locals
 from django_dhara.run.host import background, stacks
 from django_dhara.run.processes.child_starter import ChildStarter
 from django_dhara.run.state import Reporter, Run
@@ -161,6 +161,8 @@ class ClaimedRuns:
 
     def _on_ended(self, run: Run) -> None:
         """Called by an executor, on its own thread."""
+        if run.exception is not None and run.secrets:
+            clear_locals(run.exception)  # error reports would show them
         exception = None if run.exception is None else HeldException(run.exception)
         run.exception = None
         self._inbox.append((run, Phase.ACTIVE, run.outcome, exception))

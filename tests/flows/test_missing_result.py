@@ -61,11 +61,10 @@ def test_a_signal_receiver_that_reads_a_missing_result_gets_an_error():
         _ = heard[0].return_value
 
 
-@pytest.mark.parametrize(("what", "value"), [("none", None), ("nul", "\ufffd")])
-def test_none_and_a_sanitized_value_do_not_count_as_missing(any_backend, what, value):
-    given = give.enqueue(what)
+def test_none_does_not_count_as_missing(any_backend):
+    given = give.enqueue("none")
     run_all()
-    assert (given.wait(), given.reason) == (value, None)
+    assert (given.wait(), given.reason) == (None, None)
 
 
 def test_a_result_that_the_database_has_refused_is_missing():

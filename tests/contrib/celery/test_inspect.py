@@ -1,6 +1,7 @@
 """`app.control.inspect()` answers from the rows of workers and tasks."""
 
 from datetime import timedelta
+from uuid import UUID
 
 import pytest
 from django.db.models.functions import Now
@@ -17,7 +18,8 @@ pytestmark = pytest.mark.thorough
 @pytest.fixture(autouse=True)
 def workers(db):
     common = {"backend": "default", "host": "here", "version": "2.2", "concurrency": 4, "lease_seconds": 600}
-    return [Worker.objects.create(name=name, pid=pid, **common) for pid, name in enumerate(["mail-1", "web-1"], 10)]
+    names = enumerate(["mail-1", "web-1"], 10)
+    return [Worker.objects.create(id=UUID(int=pid), name=name, pid=pid, **common) for pid, name in names]
 
 
 @pytest.fixture
