@@ -209,6 +209,7 @@ def test_a_reported_exception_is_a_masked_copy_of_the_same_class(make):
     assert "hunter" in "".join(format_exception(error))
 
 
+@pytest.mark.quick
 def test_every_log_event_is_masked_during_a_run(caplog):
     events = [each for each in vars(log_lines).values() if isinstance(each, log_lines.Event)]
     capture.install()

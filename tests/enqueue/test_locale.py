@@ -38,6 +38,7 @@ def results():
     return [each.return_value for each in run_all()]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("function", [show, ashow], ids=["sync", "async"])
 @pytest.mark.parametrize(
     ("language", "zone"), [("de", "Pacific/Auckland"), (None, timezone.get_fixed_timezone(-210)), ("en-us", UTC)]

@@ -90,6 +90,7 @@ def counts():
     return [model.objects.count() for model in (Task, Event, Schedule, Step)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", CALLS | WITH_TABLES)
 def test_a_call_is_refused_until_the_other_transaction_has_committed(name):
     User.objects.create(username="ann")

@@ -44,6 +44,7 @@ def names():
     return sorted(Schedule.objects.values_list("name", flat=True))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("start", [fire, schedules.run_now])
 def test_each_task_has_the_context_of_the_last_set(start):
     stored = [set_as(*each).name for each in [(None, "en-us"), ("acme", "it"), ("acme", "de"), ("a b", "fr")]]
