@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 from uuid import UUID
@@ -110,7 +110,7 @@ def decode_cursor(cursor: str | None) -> str:
     if cursor is None:
         return ""
     try:
-        text = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)).decode() or "-"
+        text = b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True).decode() or "-"
     except ValueError as error:
         raise search.CursorError(cursor) from error
     if "\0" in text:
