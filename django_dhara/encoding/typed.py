@@ -17,7 +17,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from math import copysign, isfinite
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, router
@@ -175,6 +175,8 @@ class Converter(Walk):
         return self._typed(str(value), "path")
 
     def _lazy_text(self, value: Promise, place: _Place, depth: int) -> Converted:
+        if not hasattr(value, "casefold"):  # it is a lazy value of another type
+            raise jsonb.unsupported(value)
         return self._leaf(str(value), place, depth)
 
     def _lazy_object(self, value: Any, place: _Place, depth: int) -> Converted:
@@ -286,7 +288,7 @@ class Converter(Walk):
             reason = f"{class_name(cls)} would arrive as a plain {base.__name__}; convert it to that type first"
             raise Refused(reason, PayloadTypeError)
         plain = jsonb.base_value(value, self) if base in (dict, list, str, int, float) else value
-        return _RULES[class_name(base)](self, plain, place, depth)
+        return self.BY_NAME[class_name(base)](self, plain, place, depth)
 
     # ------------------------------------------------------------------------------------------------------- classes
 
@@ -393,38 +395,48 @@ class Converter(Walk):
         note = ["model", label, database if router.routers or database != DEFAULT_DB_ALIAS else None]
         return normalise_leaf(keys if len(keys) > 1 else keys[0], self, depth), note
 
+    #: The rules for classes that need no annotation. They are found by name, because freezegun replaces some classes.
+    BY_NAME: ClassVar[dict[str, _Rule]] = {
+        **dict.fromkeys(("str", "int", "bool", "NoneType"), _leaf),
+        **dict.fromkeys(
+            ("list", "django_dhara.enqueue.general.Enqueued", "django_dhara.tasks.after.EmptyStage"), _list
+        ),
+        "float": _float,
+        "bytes": _bytes,
+        "bytearray": _bytearray,
+        "tuple": _tuple,
+        "set": _set,
+        "frozenset": _set,
+        "dict": _dict,
+        "collections.deque": _deque,
+        "collections.OrderedDict": _special_dict,
+        "collections.Counter": _special_dict,
+        "django.utils.datastructures.MultiValueDict": _multi_value_dict,
+        "django.http.request.QueryDict": _multi_value_dict,
+        "datetime.datetime": _moment,
+        "datetime.time": _moment,
+        "datetime.date": lambda self, value, *_: self._typed(date.isoformat(value), "date"),
+        "datetime.timedelta": lambda self, value, *_: self._typed(duration_iso_string(value), "timedelta"),
+        "decimal.Decimal": lambda self, value, *_: self._typed(Decimal.__str__(value), "decimal"),
+        "uuid.UUID": lambda self, value, *_: self._typed(UUID.__str__(value), "uuid"),
+    }
+    BY_BASE: ClassVar[dict[type, _Rule]] = {
+        LazyObject: _lazy_object,
+        Promise: _lazy_text,
+        TaskResult: _input,
+        Path: _path,
+    }
+    BY_KIND: ClassVar[dict[str | None, _Rule]] = {
+        "enum": _enum,
+        "dataclass": _dataclass,
+        "namedtuple": _namedtuple,
+        "pydantic": _pydantic,
+        "model": _model,
+        None: _other,
+    }
+
 
 _Rule: TypeAlias = Callable[[Converter, Any, _Place, int], Converted]
-
-
-def _as_text(to_text: Callable[[Any], str], note: str) -> _Rule:
-    return lambda converter, value, place, depth: converter._typed(to_text(value), note)  # noqa: SLF001
-
-
-#: The rules for classes that need no annotation. They are found by name, because freezegun replaces some of them.
-_RULES: dict[str, _Rule] = {
-    name: vars(Converter)[method]
-    for method, names in {
-        "_leaf": ("str", "int", "bool", "NoneType"),
-        "_float": ("float",),
-        "_bytes": ("bytes",),
-        "_bytearray": ("bytearray",),
-        "_list": ("list", "django_dhara.enqueue.general.Enqueued", "django_dhara.tasks.after.EmptyStage"),
-        "_tuple": ("tuple",),
-        "_set": ("set", "frozenset"),
-        "_dict": ("dict",),
-        "_deque": ("collections.deque",),
-        "_special_dict": ("collections.OrderedDict", "collections.Counter"),
-        "_multi_value_dict": ("django.utils.datastructures.MultiValueDict", "django.http.request.QueryDict"),
-        "_moment": ("datetime.datetime", "datetime.time"),
-    }.items()
-    for name in names
-} | {
-    "uuid.UUID": _as_text(UUID.__str__, "uuid"),
-    "datetime.date": _as_text(date.isoformat, "date"),
-    "datetime.timedelta": _as_text(duration_iso_string, "timedelta"),
-    "decimal.Decimal": _as_text(Decimal.__str__, "decimal"),
-}
 
 #: Subclasses that may arrive as their equal base values. Libraries hand them out where a caller expects the base type.
 _BASE_VALUES = frozenset(
@@ -446,16 +458,8 @@ _BASE_VALUES = frozenset(
 
 
 def _find_rule(cls: type) -> _Rule:
-    if rule := _RULES.get(class_name(cls)):
-        return rule
-    special = {
-        "_lazy_object": issubclass(cls, LazyObject),
-        "_lazy_text": issubclass(cls, Promise) and hasattr(cls, "casefold"),
-        "_input": issubclass(cls, TaskResult),  # type: ignore[misc]  # a plain class at run time
-        "_path": issubclass(cls, Path),
-    }
-    method: _Rule = vars(Converter)[next(filter(special.get, special), None) or f"_{kind_of(cls) or 'other'}"]
-    return method
+    by_base = (rule for base, rule in Converter.BY_BASE.items() if issubclass(cls, base))
+    return Converter.BY_NAME.get(class_name(cls)) or next(by_base, None) or Converter.BY_KIND[kind_of(cls)]
 
 
 _rule_for: Callable[[Any], _Rule] = lru_cache(maxsize=1000)(_find_rule)
@@ -465,7 +469,7 @@ def _base_of(cls: type) -> type | None:
     """Return the supported type that an instance of another class can be converted to."""
     if issubclass(cls, Mapping):
         return dict
-    bases = (base for base in cls.__mro__ if class_name(base) in _RULES and base.__module__ != "collections")
+    bases = (base for base in cls.__mro__ if class_name(base) in Converter.BY_NAME and base.__module__ != "collections")
     return next(bases, list if issubclass(cls, Sequence) else None)
 
 

@@ -290,7 +290,7 @@ def test_each_job_of_a_thread_pool_passes_through_submit():
     assert submit.call_count == 2
 
 
-@relies_on("Django", "django.utils.datastructures.MultiValueDict", "encoding/snapshots.py")
+@relies_on("Django", "django.utils.datastructures.MultiValueDict", "encoding/restore.py encoding/snapshots.py")
 def test_a_multi_value_dict_shows_only_the_last_value_of_each_key():
     """A copy of the arguments must therefore not be made from its `items()`."""
     from django.utils.datastructures import MultiValueDict
@@ -1248,7 +1248,7 @@ class Box(pydantic.BaseModel, typing.Generic[T], extra="allow"):
 @relies_on(
     "pydantic",
     "__pydantic_extra__ __pydantic_fields_set__ __pydantic_private__ __setstate__",
-    "encoding/restore.py encoding/typed.py",
+    "encoding/classes.py",
 )
 def test_a_model_can_be_restored_without_validation():
     """Validators ran before the enqueue, and `model_construct()` would apply aliases and `model_post_init()`."""

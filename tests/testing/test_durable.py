@@ -525,7 +525,7 @@ def test_a_stopped_task_continues_as_under_a_worker(backend, db, event, first_st
 
 def test_a_direct_call_gets_its_answers_from_the_test():
     context = make_context(messages={"paid": "0.30", "late": WaitTimeout}, calls={"one": [1], "many": [2, 4]})
-    assert context.step("charge", lambda: (1, 2), atomic=True) == [1, 2]
+    assert context.step("charge", lambda: (1, 2), atomic=True) == (1, 2)
     context.sleep("nap", HOUR)
     assert context.receive("paid", returns=Decimal) == Decimal("0.30")
     assert receive_or_none(context, "late") is None
