@@ -51,7 +51,8 @@ def pay(context):
         context.step("charge", charge)
     except {caught} as error:
         assert {condition}
-        context.step("refund", int)
+        with context.fallback():
+            context.step("refund", int)
     context.sleep("pause", 3600)
     return "refunded"
 """
@@ -82,7 +83,7 @@ def write(tmp_path):
         pay("from market.reasons import is_declined", "Exception", "is_declined(error)"),
         pay("lazy import billing", "billing.Refused")
         .replace("def ", "async def ")
-        .replace("context.", "await context.a"),
+        .replace("context.s", "await context.as"),
     ],
     ids=["class", "alias", "module", "submodule", "in another function", "async"],
 )

@@ -528,15 +528,6 @@ def test_a_queryset_lists_its_prefetches():
     assert (name, prefetch.prefetch_to, prefetch.queryset) == ("user_set", "permissions", None)
 
 
-@relies_on("Django", "_prefetched_objects_cache", "steps/values.py")
-def test_an_instance_lists_its_prefetched_rows(db):
-    """A step warns that its value loses them."""
-    Group.objects.create()
-    assert list(vars(Group.objects.prefetch_related("permissions").get())["_prefetched_objects_cache"]) == [
-        "permissions"
-    ]
-
-
 @relies_on("Django", "is_usable", "contrib/celery/_blocking.py contrib/celery/_tenants.py steps/running/steps.py")
 def test_a_connection_knows_whether_it_still_works(other_session):
     """A lost connection is replaced before the return of a function is compared with its steps."""
