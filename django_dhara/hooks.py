@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import (
@@ -11,6 +12,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from contextvars import ContextVar
 from functools import cache
@@ -23,6 +25,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import import_string
 
 from django_dhara import locales
+from django_dhara.errors import ArgumentsError, PayloadError
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask
@@ -169,6 +172,35 @@ def replaying(metadata: Mapping[str, Any]) -> Iterator[None]:
         yield
     finally:
         _replayed_metadata.reset(token)
+
+
+def capture(task: DjangoTask) -> str:
+    """Return the metadata of Dhara's own hooks as JSON, for `bind()`. It is empty for the site's locale and no tenant."""
+    captured: dict[str, Any] = {CALLER_LOCALE: {locales.KEY: locale}} if (locale := locales.describe()) else {}
+    for path in library_hooks():
+        with suppress(PayloadError):  # enqueueing raises it again, unless one of the project's hooks replaces this one
+            if load(path).scope_of(metadata := load(path).metadata(task)) is not None:
+                captured[path] = metadata
+    return json.dumps(captured) if captured else ""
+
+
+def as_captured(captured: str | None, task: DjangoTask, options: Options) -> AbstractContextManager[None]:
+    """Give new tasks the context from `capture()`, if any. A call without a tenant gets the current one.
+
+    Raises:
+        ArgumentsError: the call was bound as one tenant, and another one is active.
+    """
+    if captured is None:
+        return nullcontext()
+    metadata = json.loads(captured or "{}")
+    for path in {*TENANT_HOOKS} & metadata.keys() & {*active(options)}:
+        bound, current = map(load(path).scope_of, (metadata[path], load(path).metadata(task)))
+        if current not in (None, bound):
+            raise ArgumentsError(
+                f"This call of {task.module_path} was bound as the tenant {bound!r}, but is enqueued as {current!r}. "
+                "Call bind() as the tenant that the task is for."
+            )
+    return replaying(metadata | {**_replayed_metadata.get({})})
 
 
 def collect_metadata(

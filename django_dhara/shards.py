@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -77,7 +78,7 @@ class ShardedBackend(BaseTaskBackend):
         _ = self.shards
         if call.task.backend == self.alias:
             return call
-        return Call(call.task.using(backend=self.alias), call.args, call.kwargs, private=call.private)
+        return replace(call, task=call.task.using(backend=self.alias))
 
     @blocking("aget_result")
     def get_result(self, result_id: str) -> TaskResult:

@@ -16,6 +16,10 @@ from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, TypeAlias
 
+from django.db.models import Model
+
+from django_dhara.encoding import typed
+from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.classes import kind_of
 from django_dhara.encoding.notes import jsonb_position
 from django_dhara.encoding.typed import to_plain
@@ -32,6 +36,8 @@ def keep_details(new: Any, old: Any) -> Any:
         with suppress(OverflowError):  # the year 9999 has no room for another offset
             if has_lost_zone and (in_zone := new.astimezone(old.tzinfo)).utcoffset() == new.utcoffset():
                 return in_zone
+    elif isinstance(new, Model) and type(new) is type(old):
+        new._state.db = old._state.db  # noqa: SLF001 - another key means another row of the same database
     elif isinstance(new, dict) and isinstance(old, dict):
         return _keep_entries(new, old)
     elif isinstance(new, list | tuple | set | frozenset) and isinstance(old, list | tuple | set | frozenset):
@@ -71,16 +77,16 @@ def _keep_items(new: list[Any], old: list[Any]) -> list[Any]:
 
 
 def find_converted_twice(
-    given: Any, converted: Any, stored: Any, shown: Any, convert: Callable[[Any], Any]
+    given: Any, converted: Any, stored: Any, shown: Any, convert: Callable[[Any], Any], annotation: Annotation
 ) -> list[str]:
     """Return the names of the fields that were given as they were shown, and that conversion has changed.
 
     A field that is computed from others does not count, because converting the stored value leaves it as it is.
     """
-    results = dict(_leaves(to_plain(converted)))
+    results = dict(_leaves(typed.convert(converted, annotation, "value")[0]))
     changed = [(path, text) for path, text in _leaves(given) if results.get(path) != text]
     try:
-        stable = {*_leaves(to_plain(convert(stored)))} if changed else set()
+        stable = {*_leaves(typed.convert(convert(stored), annotation, "value")[0])} if changed else set()
     except PayloadError:  # a converted value may be out of range
         stable = set()
     # Items may have moved, so indexes are left out. A path that the result lacks has an alias in it.

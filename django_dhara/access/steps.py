@@ -21,6 +21,7 @@ from django_dhara.access.stored_secrets import load_secrets
 from django_dhara.commands.definition import is_command
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
+from django_dhara.tasks.sensitive import hide_named
 
 _QUOTED_ID = re.compile(r'"([0-9a-f-]{36})"')
 #: The characters that one id takes in the column `tasks`, with its quotes and its comma.
@@ -109,9 +110,11 @@ def _mask_values(alias: str, task: UUID, rows: list[Any]) -> None:
     owners = [[task, *map(UUID, _QUOTED_ID.findall(row.first_tasks or ""))] for row in rows]
     secrets = load_secrets(alias, {id_ for ids in owners for id_ in ids})
     for row, ids in zip(rows, owners, strict=True):
+        masked = row.text
         for id_ in ids:
-            masked = secrets[id_].mask_json(row.text)
-            row.text, row.size = masked, row.size and row.size - len(row.text) + len(masked)
+            masked = secrets[id_].mask_json(masked)
+        masked = hide_named(masked)
+        row.text, row.size = masked, row.size and row.size - len(row.text) + len(masked)
 
 
 def _to_displayed(row: Any, length: int, *, is_redacting: bool) -> DisplayedStep:

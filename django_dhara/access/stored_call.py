@@ -219,7 +219,7 @@ def _check_kept_fields(
     if stored is None or not stored.note:
         return
     convert = partial(_convert, parameter, annotation, None)
-    if names := find_converted_twice(given, converted, stored.value, stored.shown, convert):
+    if names := find_converted_twice(given, converted, stored.value, stored.shown, convert, annotation):
         raise PayloadError(
             f"{root}: the class would convert these fields a second time: {', '.join(names)}; enter the values that "
             "they had before the class converted them"
@@ -234,7 +234,7 @@ def _convert(parameter: Parameter, annotation: Annotation, stored: StoredArgumen
         return {key: convert_value(item, annotation, f"{name}.{key}") for key, item in value.items()}
     if parameter.kind in parameters.VARIADIC:
         return value  # `arrange()` refuses it
-    if stored and stored.note and not stored.is_redacted:
+    if stored and stored.note:
         return convert_edited(value, stored.value, stored.note, annotation, name)
     return convert_value(value, annotation, name)
 

@@ -98,11 +98,11 @@ class AtomicGuard:
                 "statement, or atomic=True."
             )
 
-    def check_write(self, database: str) -> None:
+    def check_write(self, database: str, remedy: str = "Enqueue a task for that work.") -> None:
         if database != self._database and database not in self._declared and not is_logging():
             self._refuse(
                 f"The function is atomic on the database {self._database!r}, but tried to write to {database!r}, where "
-                "a failed run is not rolled back. Enqueue a task for that work. If the write is safe to repeat, "
+                f"a failed run is not rolled back. {remedy} If the write is safe to repeat, "
                 f"declare it with @task(also_writes_to=[{database!r}])."
             )
 

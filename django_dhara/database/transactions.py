@@ -35,7 +35,7 @@ def check_enqueue(database: str) -> None:
     if len(connections.settings) == 1:
         return
     if guard := current_guard():
-        guard.check_write(database)
+        guard.check_write(database, "Enqueue in transaction.on_commit() instead.")
     if is_open(connections[database]):
         return
     for other in connections.all(initialized_only=True):

@@ -19,7 +19,7 @@ MIN_LENGTH = 6
 
 #: These words also count in the plural. "token" alone does not, because "tokens" is usually an amount.
 _WORDS = (
-    *("password", "passwd", "passphrase", "secret", "credential", "authorization"),
+    *("password", "passwd", "pwd", "cookie", "passphrase", "secret", "credential", "authorization"),
     *("api_key", "access_key", "private_key", "access_token", "api_token", "auth_token", "refresh_token"),
 )
 
@@ -32,7 +32,10 @@ def _in_any_style(words: str) -> str:
 #: the same pattern in PostgreSQL.
 SECRET_NAME = re.compile(f"(?:{_in_any_style('s?|'.join([*_WORDS, 'token']))})(?:(?<=[a-z])(?![a-z])|(?![A-Za-z]))")
 
-_JSON_SCALAR = re.compile(r'"(?:[^"\\]|\\.)*+"?|-?\d[-+.\deE]*+')
+_JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"?')
+_JSON_SCALAR = re.compile(rf"{_JSON_STRING.pattern}|-?\d[-+.\deE]*+")
+#: Looking for each of fewer secrets than this is faster than looking up each position of a text.
+_FEW = 200
 #: The marks with which Dhara and libraries such as pydantic shorten a text.
 _CUT = re.compile(r"((?:\n\[)?\.\.\.(?:\]\n)?|…)")
 #: The key in the message of `InstanceMissing`.
@@ -50,25 +53,54 @@ class Secrets:
     """
 
     def __init__(self, values: Iterable[Any] = (), *, hides_keys: bool = False) -> None:
-        values = list(values)
-        self._has_values, self._hides_keys = bool(values), hides_keys
-        self._texts = sorted({each for text in _texts_in(values) for each in _spellings(text)}, key=len, reverse=True)
+        self._values, self._hides_keys = list(values), hides_keys
+        self._texts = {each for text in _texts_in(self._values) for each in _spellings(text)}
+        #: The secrets by their first and by their last characters. A call may have thousands, and log a line for each.
+        self._by_start: dict[str, list[str]] = {}
+        self._by_end: dict[str, list[str]] = {}
+        for text in self._texts:
+            self._by_start.setdefault(text[:MIN_LENGTH], []).append(text)
+            self._by_end.setdefault(text[-MIN_LENGTH:], []).append(text)
+        self._lengths = sorted({*map(len, self._texts)}, reverse=True)
 
     def __bool__(self) -> bool:
-        return self._has_values
+        return bool(self._values)
+
+    def __or__(self, other: Secrets) -> Secrets:
+        return Secrets([*self._values, *other._values], hides_keys=self._hides_keys) if other else self
 
     def mask(self, text: str) -> str:
-        for secret in self._texts:
-            text = text.replace(secret, MASK)
+        for secret in self._found_in(text):
+            text = text.replace(secret, MASK) if not secret.isdigit() else re.sub(rf"(?<!\d){secret}(?!\d)", MASK, text)
         if self._texts and len(parts := _CUT.split(text)) > 1:
-            for secret in self._texts:
+            for secret in self._beside_cuts(parts):
                 _drop_beside_cuts(parts, secret)
             text = "".join(parts)
         return _MISSING_KEY.sub(MASK, text) if self._hides_keys else text
 
-    def mask_json(self, text: str) -> str:
+    def _found_in(self, text: str) -> list[str]:
+        """Return the secrets that a text contains, the longest first."""
+        if len(self._texts) < _FEW:
+            found = {secret for secret in self._texts if secret in text}
+        else:
+            starts = (at for at in range(len(text)) if text[at : at + MIN_LENGTH] in self._by_start)
+            found = {text[at : at + length] for at in starts for length in self._lengths} & self._texts
+        return sorted(found, key=len, reverse=True)
+
+    def _beside_cuts(self, parts: list[str]) -> Iterable[str]:
+        """Return the secrets that may begin before a cut, or end after one."""
+        if len(self._texts) < _FEW:
+            return sorted(self._texts, key=len, reverse=True)
+        longest, found = self._lengths[0], set()
+        for before, after in zip(parts[:-1:2], parts[2::2], strict=True):
+            for index, edge in (self._by_start, before[-longest:]), (self._by_end, after[:longest]):
+                found.update(*(index.get(edge[at : at + MIN_LENGTH], ()) for at in range(len(edge))))
+        return sorted(found, key=len, reverse=True)
+
+    def mask_json(self, text: str, *, numbers: bool = True) -> str:
         """Like `mask()`, but valid JSON stays valid."""
-        return text if self.mask(text) == text else _JSON_SCALAR.sub(self._mask_scalar, text)
+        is_affected = self._found_in(text) or self.mask(text) != text
+        return (_JSON_SCALAR if numbers else _JSON_STRING).sub(self._mask_scalar, text) if is_affected else text
 
     def _mask_scalar(self, match: re.Match[str]) -> str:
         try:

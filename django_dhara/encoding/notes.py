@@ -20,7 +20,7 @@ The plain value can be searched and redacted like any other. Its note is stored 
     "validate", ["validate", note]         a pydantic field whose value pydantic converts itself, such as a URL
     ["model", label, database]             the plain value is the primary key; null is the default database
     ["OrderedDict", note]                  made from the inner note's value; also "Counter", "MultiValueDict",
-                                           "QueryDict" and "bytearray"
+                                           "QueryDict", "frozendict" and "bytearray"
     ["deque", note, maxlen]
     ["fold", note], ["tzname", note, name] a datetime or a time with `fold=1`, or with a fixed offset that has a name
     ["classes", note, [record, ...]]       only outermost; see `records.py`
@@ -44,7 +44,7 @@ ONE_OF_SEVERAL = "|"
 #: The key of the placeholder `{"result of": id}`, which represents another task's result in stored arguments.
 MARK = "result of"
 #: The kinds of notes that turn a dict, a list or bytes into another container.
-CONTAINERS = ("OrderedDict", "Counter", "MultiValueDict", "QueryDict", "bytearray", "deque")
+CONTAINERS = ("OrderedDict", "Counter", "frozendict", "MultiValueDict", "QueryDict", "bytearray", "deque")
 #: The only words in a note that records nothing but the order of keys.
 ORDER_WORDS = ("dict", "list", "mostly")
 

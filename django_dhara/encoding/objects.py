@@ -79,7 +79,7 @@ def _find(value: Any, note: Note, path: tuple[str | int, ...]) -> Iterator[Refer
         case ["model", str(label), str() | None as database], int() | str():
             with suppress(LookupError, ValueError):  # the model was removed or renamed
                 yield Reference(path, apps.get_model(label.removeprefix(ONE_OF_SEVERAL)), str(value), database)
-        case ["classes" | "OrderedDict" | "Counter" | "MultiValueDict" | "deque", inner, *_], _:
+        case ["classes" | "OrderedDict" | "Counter" | "frozendict" | "MultiValueDict" | "deque", inner, *_], _:
             yield from _find(value, inner, path)
         case ["list" | "tuple" | "set" | "frozenset", *notes], list() if any(isinstance(n, list) for n in notes):
             for index, item in enumerate(value if len(notes) == 1 else value[: len(notes)]):

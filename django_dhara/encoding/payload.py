@@ -113,6 +113,11 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
         PayloadError: the text is not JSON or has the wrong structure, an integer has too many digits for Python, or the
             nesting exceeds `MAX_DEPTH`. No other exception is raised.
     """
+    return _decode(text)[:2]
+
+
+def _decode(text: str) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
+    """Like `decode()`, but also return the whole payload."""
     try:
         row = _loaded(text)
     except RecursionError:
@@ -126,8 +131,8 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     match row.get("types"):
         case {"order": [*order]} if all(type(position) is int for position in order):
-            return args, in_order(kwargs, order)
-    return args, kwargs
+            return args, in_order(kwargs, order), row
+    return args, kwargs, row
 
 
 def followed(text: str) -> str | None:
@@ -158,7 +163,8 @@ def without_types(stored: Any) -> Any:
 
 def read(text: str) -> Encoded:
     """Decode a stored payload together with its type notes. Raises PayloadError, as `decode` does."""
-    return Encoded(*decode(text), text, types_of(text))
+    args, kwargs, row = _decode(text)
+    return Encoded(args, kwargs, text, Types(*_parts(row["types"])) if "types" in row else None)
 
 
 def canonical_hash(encoded: Encoded) -> bytes:

@@ -3,7 +3,7 @@
 A value's type note has one *record* for each of its classes:
 
     an enum            [whether members equal their values, {value as JSON: member's name}]
-    another class      {field: the names of the classes in its annotation}
+    another class      {field: its annotation as text}
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
+from inspect import formatannotation
 from typing import Any
 
 from django.db.models import Choices
@@ -51,7 +52,10 @@ def describe_fields(cls: type, names: Collection[str]) -> dict[str, str]:
 
 
 def _describe_field(cls: type, name: str) -> str:
-    return " ".join([each.__name__ for each in _NO_CONTEXT.of_field(cls, name).known_classes])
+    annotation = _NO_CONTEXT.of_field(cls, name)
+    if annotation.is_resolved:
+        return formatannotation(annotation.value)
+    return " ".join([each.__name__ for each in annotation.known_classes])
 
 
 def check_not_removed(cls: type, stored: Collection[str], names: Collection[str]) -> None:

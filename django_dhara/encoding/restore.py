@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import json
 from base64 import b64decode
 from collections import Counter, OrderedDict, deque
@@ -323,6 +324,7 @@ _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
 _WRAPPERS: dict[str, Callable[..., Any]] = {
     "OrderedDict": OrderedDict,
     "Counter": Counter,
+    "frozendict": lambda value: vars(builtins)["frozendict"](value),  # new in Python 3.15
     "MultiValueDict": MultiValueDict,
     "QueryDict": _create_query_dict,
     "bytearray": bytearray,

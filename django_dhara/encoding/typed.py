@@ -288,6 +288,7 @@ class Converter(Walk):
             reason = f"{class_name(cls)} would arrive as a plain {base.__name__}; convert it to that type first"
             raise Refused(reason, PayloadTypeError)
         plain = jsonb.base_value(value, self) if base in (dict, list, str, int, float) else value
+        plain = bytes(plain) if cls is memoryview else plain
         return self.BY_NAME[class_name(base)](self, plain, place, depth)
 
     # ------------------------------------------------------------------------------------------------------- classes
@@ -408,6 +409,7 @@ class Converter(Walk):
         "set": _set,
         "frozenset": _set,
         "dict": _dict,
+        "frozendict": _special_dict,
         "collections.deque": _deque,
         "collections.OrderedDict": _special_dict,
         "collections.Counter": _special_dict,
@@ -467,8 +469,8 @@ _rule_for: Callable[[Any], _Rule] = lru_cache(maxsize=1000)(_find_rule)
 
 def _base_of(cls: type) -> type | None:
     """Return the supported type that an instance of another class can be converted to."""
-    if issubclass(cls, Mapping):
-        return dict
+    if issubclass(cls, Mapping | memoryview):
+        return bytes if cls is memoryview else dict
     bases = (base for base in cls.__mro__ if class_name(base) in Converter.BY_NAME and base.__module__ != "collections")
     return next(bases, list if issubclass(cls, Sequence) else None)
 
@@ -562,7 +564,7 @@ def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refus
     with _refusing_undefined_names():
         others = [other for other in annotation.classes if kind_of(other) and other is not Model]
     if expected := " or ".join(map(class_name, others)):
-        remedy = f"pass the expected type, or add {cls.__qualname__} to the annotation"
+        remedy = f"pass the expected type, add {cls.__qualname__} to the annotation, or use {alternative}"
         return Refused(f"expected {expected} for {annotation.label}, not {class_name(cls)}; {remedy}", PayloadTypeError)
     reason = f"{class_name(cls)} is not a JSON type; annotate {annotation.label} with it, or use {alternative} instead"
     return Refused(reason, PayloadTypeError)

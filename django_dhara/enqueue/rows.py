@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from django_dhara.compat import DjangoTask
+from django_dhara import hooks
 from django_dhara.conf import Options
 from django_dhara.encoding import private
 from django_dhara.errors import PayloadError, PayloadTooLarge
@@ -22,19 +22,20 @@ def build_row(backend: Backend, call: Call, *, has_caller: bool = True) -> Row:
     Raises:
         InvalidTask, ArgumentsError, PayloadError: the call cannot be enqueued.
     """
-    return _encode_and_build(call, _make_builder(backend, call.task, has_caller=has_caller), backend.settings)
+    return _encode_and_build(call, _make_builder(backend, call, has_caller=has_caller), backend.settings)
 
 
 def build_rows(backend: Backend, calls: Sequence[Call]) -> list[Row]:
     """Like `build_row`, but for many calls. Work that does not depend on the arguments is done once per task."""
-    tasks, options = {id(call.task): call.task for call in calls}, backend.settings
-    builders = {key: _make_builder(backend, task) for key, task in tasks.items()}
-    return [_encode_and_build(call, builders[id(call.task)], options) for call in calls]
+    examples, options = {(id(call.task), call.bound_in): call for call in calls}, backend.settings
+    builders = {key: _make_builder(backend, call) for key, call in examples.items()}
+    return [_encode_and_build(call, builders[id(call.task), call.bound_in], options) for call in calls]
 
 
-def _make_builder(backend: Backend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
-    backend.validate_task(task)
-    return RowBuilder(task, backend.settings, has_caller=has_caller)
+def _make_builder(backend: Backend, call: Call, *, has_caller: bool = True) -> RowBuilder:
+    backend.validate_task(call.task)
+    with hooks.as_captured(call.bound_in, call.task, backend.settings):
+        return RowBuilder(call.task, backend.settings, has_caller=has_caller)
 
 
 def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 
-from django_dhara import hooks
+from django_dhara import hooks, locales
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.database import sql
@@ -37,8 +37,11 @@ _HAS_SCOPE = Q(options__has_key=SCOPE)
 
 def of_caller(task: DjangoTask, options: Options) -> dict[str, Any]:
     """Return the context for a schedule of this task that is set here and now."""
-    collected = hooks.collect_metadata(task, hooks.active(options), scopes.warn_of_missing_entry) or {}
+    collected = dict(hooks.collect_metadata(task, hooks.active(options), scopes.warn_of_missing_entry) or {})
     own = getattr(task, "metadata", None) or {}
+    if locale := collected.pop(locales.KEY, None):  # `migrate` turns translations off, which must not last for good
+        locale = {name: value for name, value in locale.items() if value}
+        collected |= {locales.KEY: locale} if locale else {}
     context: dict[str, Any] = {}
     if entries := {name: value for name, value in collected.items() if name not in own}:
         context[CONTEXT] = json.loads(payload.encode_metadata(entries, max_bytes=MAX_METADATA_BYTES))

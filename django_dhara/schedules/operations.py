@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from django_dhara import hooks
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.transactions import atomic_enqueue
@@ -55,7 +56,8 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     backend: Backend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
-    context = contexts.of_caller(call.task, backend.settings)
+    with hooks.as_captured(call.bound_in, call.task, backend.settings):
+        context = contexts.of_caller(call.task, backend.settings)
     with atomic_enqueue(backend.settings.database):
         define(sql.on(backend.settings.database), backend.alias, [contexts.adopt(backend, definition, context)])
     for warning in when.warnings():

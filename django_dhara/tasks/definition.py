@@ -13,6 +13,7 @@ from uuid import UUID
 from django.apps import apps
 from django.utils.module_loading import import_string
 
+from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
@@ -229,14 +230,13 @@ class Task(DjangoTask, Generic[P, R]):
     def bind(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         """Combine this task with arguments for `enqueue_many`, which checks them.
 
-        Lists, dicts and the like are copied, so later changes to them do not affect the call.
+        Lists, dicts and the like are copied, so later changes to them do not affect the call. It also keeps the current
+        language, time zone and tenant.
 
         Args:
             args, kwargs: the function's arguments, without the context.
         """
-        call: Call[R] = Call(self, args and snapshot(args), kwargs and snapshot(kwargs))
-        object.__setattr__(call, "_is_bound", True)
-        return call
+        return Call(self, args and snapshot(args), kwargs and snapshot(kwargs), bound_in=hooks.capture(self))
 
 
 def _apply_route(task: Task) -> None:
@@ -290,8 +290,8 @@ class Call(Generic[R]):
     kwargs: Mapping[str, Any] = field(default_factory=dict)
     # For Dhara's own tasks: text that is stored beside the arguments and never shown; see `encoding/private.py`.
     private: str = field(default="", repr=False, kw_only=True)
-    # Whether `bind()` has copied the arguments already.
-    _is_bound: bool = field(default=False, init=False, repr=False, compare=False)
+    # The context that `bind()` has kept, if that has created this call; see `hooks.capture()`.
+    bound_in: str | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __repr__(self) -> str:
         from django_dhara.tasks.sensitive import hide_secrets

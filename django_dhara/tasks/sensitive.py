@@ -68,6 +68,17 @@ def hide_secrets(task: DjangoTask | None, call: Any, layout: str | None = None, 
     return shown
 
 
+def hide_named(text: str) -> str:
+    """Hide the values of keys with the names of secrets in JSON text, such as a result, which may be truncated."""
+    if not (name := SECRET_NAME.search(text)):
+        return text
+    try:
+        shown, found = _split(None, json.loads(text), None)
+    except (ValueError, RecursionError):
+        return text[: name.end()] + MASK
+    return json.dumps(shown, ensure_ascii=False) if found else text
+
+
 def refuse_mask(task: DjangoTask | None, args: Any, kwargs: Any) -> None:
     """Raise ArgumentsError if a form or a request has sent the mask in place of a secret."""
     if MASK in _split(task, {"args": [*args], "kwargs": {**kwargs}}, None)[1]:

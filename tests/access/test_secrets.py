@@ -404,3 +404,37 @@ def test_an_invalid_connection_string_is_not_quoted(dsn):
 def test_a_valid_connection_string_is_not_in_the_repr_of_the_options(dsn):
     options = read_options("default", {"LISTEN_DSN": dsn}, {})
     assert (options.listen_dsn, "hunter2" in repr(options)) == (dsn, False)
+
+
+@pytest.mark.parametrize("count", [1, 500])
+def test_few_and_many_secrets_are_masked_alike(count):
+    secrets = Secrets([123456, "a long secret", *(f"device-{number:04}" for number in range(count))])
+    text = "1123456 123456 device-0000, a long sec...g secret!"
+    assert secrets.mask(text) == "1123456 … …, ...!"
+    assert secrets.mask_json('{"total": 123456, "to": "device-0000"}', numbers=False) == '{"total": 123456, "to": "…"}'
+
+
+@task(takes_context=True)
+def fetch_login(context):
+    context.step("token", lambda: {"access_token": "hunter-step"})
+    return {"user": "ann", "password": "hunter-result"}
+
+
+@task(max_attempts=1)
+def use_login(login):
+    raise ValueError(f"refused {login.pop('password')}")
+
+
+@task(max_attempts=1)
+def report_failure(result):
+    raise ValueError(f"failed {result.args}")
+
+
+def test_secrets_that_come_from_other_tasks_are_masked(db):
+    use_login.enqueue(fetched := fetch_login.enqueue())
+    report_failure.using(when="dead").enqueue(connect.enqueue("db", {}, "hunter-argument"))
+    run_all(raise_errors=False)
+    messages = str([*Attempt.objects.values_list("message", "traceback")])
+    assert ("refused …" in messages, "failed ['db', {}, '…']" in messages, "hunter" in messages) == (True, True, False)
+    page = a_client().get(page_of(fetched)).content.decode()
+    assert ("ann" in page, "hunter" in page) == (True, False)

@@ -315,3 +315,33 @@ def test_a_part_that_redaction_removes_is_not_lost_unnoticed(api, db, settings, 
     cancel(result := pay.enqueue(Decimal(1), card={"zip": "1", "owners": [{"name": "a"}, {}]}))
     response = correct(api, result, card={"zip": "2", "owners": owners})
     assert (response.status_code, "not shown" in response.text) == (status, status == 400)
+
+
+@task(max_attempts=1)
+def refuse(value: Parcel | tuple[int, str] | dict):
+    raise ValueError
+
+
+def corrected_to(api, value, new):
+    result = refuse.enqueue(value)
+    run_all(raise_errors=False)
+    response = api.post(f"/tasks/{result.id}/correct", {"arguments": {"value": new}})
+    result.refresh()
+    return result.args[0] if response.status_code == 200 else response.json()["detail"]
+
+
+def test_a_correction_keeps_tuples_and_the_order_of_keys(api):
+    assert corrected_to(api, (1, "a"), [5, "a"]) == (5, "a")
+    new = corrected_to(api, {"name": "Lee", "at": (1, 2)}, {"at": [1, 3], "name": "Lee"})
+    assert [*new.items()] == [("name", "Lee"), ("at", (1, 3))]
+
+
+def test_a_correction_of_an_argument_with_a_secret_loses_no_types(api):
+    answer = corrected_to(api, {"price": Decimal(1), "token": "hunter2"}, {"price": "2", "token": "…"})
+    assert ("would lose them" in answer, "hunter2" in answer) == (True, False)
+
+
+def test_another_key_means_a_row_of_the_same_database():
+    old, new = Parcel(), Parcel()
+    old._state.db = "archive"
+    assert keep_details([new], [old])[0]._state.db == "archive"

@@ -133,3 +133,20 @@ def test_shared_tenants_of_coroutines_and_tenants_that_are_not_rows_are_refused(
         pytest.raises(PayloadError, look.enqueue).match("a model instance")
     """
     shop.python("new", SET_UP + dedent(code)).output()
+
+
+def test_a_call_keeps_the_tenant_as_which_it_was_bound(shop):
+    shop.release("new", SETTINGS.format(False), TASKS, models=MODELS)
+    code = """
+        from django_dhara import enqueue_many
+        from django_dhara.errors import ArgumentsError
+        calls = [set_current_tenant(tenant) or look.bind() for tenant in (one, two, None)]
+        enqueue_many(calls)
+        set_current_tenant(two)
+        enqueue_many(calls[1:])
+        try:
+            enqueue_many(calls[:1])
+        except ArgumentsError as error:
+            assert "bound as the tenant '1', but is enqueued as '2'" in str(error)
+    """
+    assert results_of(shop, code) == [[1], [2], [1, 2], [2], [2]]

@@ -19,7 +19,7 @@ HEADER = """
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, auto
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 from django.db.models import TextChoices
 from pydantic import BaseModel
 """
@@ -73,6 +73,7 @@ REFUND = "amount: int = 0", "Value(amount=500)"
     [
         *((kind, *REFUND, "cents: int = 0", "no longer has the field 'amount'") for kind in (*CLASSES, EXTRA)),
         *((kind, *REFUND, "amount: Decimal", "Value.amount has changed") for kind in CLASSES),
+        (CLASSES[2], "is_: Literal['new']", "Value(is_='new')", "is_: Literal['open']", "Value.is_ has changed"),
         (ENUM, MEMBERS, "Value.ARCHIVE", f"DELETE = auto(); {MEMBERS}", "now stands for DELETE"),
         ("class Value(IntEnum)", MEMBERS, "Value.ARCHIVE", "KEEP = auto()", "now stands for KEEP"),
         (ENUM, MEMBERS, "Value.KEEP", "ARCHIVE = auto()", "2 is not a valid Value"),

@@ -67,9 +67,9 @@ def round_trip(value, annotation=Value):
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15 or later")
-def test_a_frozendict_is_refused():
-    with pytest.raises(PayloadTypeError, match="frozendict would arrive as a plain dict"):
-        encode(builtins.frozendict({1: Decimal(2)}))
+def test_a_frozendict_is_kept():
+    value = builtins.frozendict({"name": Decimal(2), 1: None})
+    assert exactly(round_trip({value})) == exactly({value})
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_the_format_with_records_and_orders_does_not_change():
         "types": {"kwargs": {}, "args": [["classes",
             ["list", ["namedtuple", "Point", {"color": ["enum", "Color", null, 0]}, 1],
                 ["OrderedDict", ["dict", {"a": "float", "bb": ["deque", null, 5]}, null, [1, 0]]]],
-            [[false, {"\\"red\\"": "RED"}], {"x": "int", "color": "Color"}]]]}}"""
+            [[false, {"\\"red\\"": "RED"}], {"x": "int", "color": "tests.app.typed.Color"}]]]}}"""
     value = [Point(1, Color.RED), OrderedDict(bb=deque("x", 5), a=float("nan"))]
     assert exactly(receive(text)) == exactly(value)
     assert json.loads(encode(value).text) == json.loads(text)

@@ -7,7 +7,7 @@ import pytest
 from django.urls import reverse
 from django.utils import formats, timezone, translation
 
-from django_dhara import Unique, cancel, enqueue_many, on, task
+from django_dhara import Call, Unique, cancel, enqueue_many, on, schedules, task
 from django_dhara.enqueue import general
 from django_dhara.errors import PayloadError
 from django_dhara.models import Task
@@ -128,3 +128,20 @@ def test_only_the_hook_locale_reads_the_entries_language_and_time_zone(settings,
     with translation.override("de"):
         show.using(metadata={"language": "fr", "time_zone": None}).enqueue()
     assert [result[0] for result in results()] == [expected]
+
+
+def test_a_call_keeps_the_locale_in_which_it_was_bound():
+    calls = []
+    for language in "fr", "en-us", "fr":
+        with translation.override(language):
+            calls.append(show.bind())
+    with translation.override("de"):
+        enqueue_many([*calls, Call(show)])
+    assert [each[0] for each in results()] == ["fr", "en-us", "fr", "de"]
+
+
+def test_a_schedule_that_a_migration_sets_is_translated(commits):
+    with translation.override(None):
+        schedules.set("digest", "0 3 1 1 *", show.bind())
+    schedules.run_now("digest")
+    assert results()[0][0] == "en-us"

@@ -1596,7 +1596,7 @@ NOT_CHECKED_AT_START = {
         django.core.mail.* EmailMultiAlternatives _ignore_unknown_kwargs prep_address sanitize_address sendmail
     """,
     "They serve tests, Celery, forks, warnings and the reading of results.": """
-        _connection_pools _prefetched_objects_cache _return_value close_pool savepoint
+        _connection_pools _return_value close_pool savepoint
     """,
 }
 

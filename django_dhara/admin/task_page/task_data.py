@@ -37,7 +37,7 @@ from django_dhara.search.state_words import shown_state
 from django_dhara.states import QUEUED, State
 from django_dhara.steps import path, waiting
 from django_dhara.tasks import registry
-from django_dhara.tasks.sensitive import find_secrets
+from django_dhara.tasks.sensitive import find_secrets, hide_named
 
 #: The columns that can be large. List pages do not load them, and detail pages load them as truncated text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -220,7 +220,7 @@ def mask_secrets(alias: str, task: Any, attempts: Iterable[Any]) -> None:
 
     task.idempotency_key, task.reason = secrets.mask_value((task.idempotency_key, task.reason))
     for name in {*DOCUMENTS} - {"payload"}:
-        mask(task, f"{name}_text", f"{name}_size", secrets.mask_json)
+        mask(task, f"{name}_text", f"{name}_size", lambda text: hide_named(secrets.mask_json(text)))
     for attempt in attempts:
         attempt.message_text = secrets.mask(attempt.message_text)
         mask(attempt, "trace", "trace_size", secrets.mask)
@@ -307,7 +307,7 @@ def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool =
     if name == "payload":
         arguments = redaction.redact_arguments(function, text, layout)
         return None if arguments.is_hidden else arguments.text
-    text = secrets_of(alias, task.pk).mask_json(text)
+    text = hide_named(secrets_of(alias, task.pk).mask_json(text))
     return logs.display_result(function, text, may_see_logs=may_see_logs) if name == "result" else text
 
 
