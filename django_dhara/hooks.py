@@ -175,7 +175,7 @@ def replaying(metadata: Mapping[str, Any]) -> Iterator[None]:
 
 
 def capture(task: DjangoTask) -> str:
-    """Return the metadata of Dhara's own hooks as JSON, for `bind()`. It is empty for the site's locale and no tenant."""
+    """Return the metadata of Dhara's own hooks as JSON, for `bind()`. It is empty in the site's own context."""
     captured: dict[str, Any] = {CALLER_LOCALE: {locales.KEY: locale}} if (locale := locales.describe()) else {}
     for path in library_hooks():
         with suppress(PayloadError):  # enqueueing raises it again, unless one of the project's hooks replaces this one

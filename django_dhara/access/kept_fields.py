@@ -32,11 +32,8 @@ _Leaf: TypeAlias = tuple[tuple[str | int, ...], str]
 def keep_details(new: Any, old: Any) -> Any:
     """Return the edited value `new` with the details of `old` that JSON cannot show. `new` may be changed in place."""
     if isinstance(new, datetime) and isinstance(old, datetime):
-        has_lost_zone = new.tzinfo is not None and hasattr(old.tzinfo, "key") and not hasattr(new.tzinfo, "key")
-        with suppress(OverflowError):  # the year 9999 has no room for another offset
-            if has_lost_zone and (in_zone := new.astimezone(old.tzinfo)).utcoffset() == new.utcoffset():
-                return in_zone
-    elif isinstance(new, Model) and type(new) is type(old):
+        return _keep_zone(new, old)
+    if isinstance(new, Model) and type(new) is type(old):
         new._state.db = old._state.db  # noqa: SLF001 - another key means another row of the same database
     elif isinstance(new, dict) and isinstance(old, dict):
         return _keep_entries(new, old)
@@ -49,6 +46,14 @@ def keep_details(new: Any, old: Any) -> Any:
             object.__setattr__(new, name, keep_details(getattr(new, name), getattr(old, name)))
             if name not in getattr(old, "model_fields_set", names) and getattr(new, name) == getattr(old, name):
                 new.model_fields_set.discard(name)
+    return new
+
+
+def _keep_zone(new: datetime, old: datetime) -> datetime:
+    has_lost_zone = new.tzinfo is not None and hasattr(old.tzinfo, "key") and not hasattr(new.tzinfo, "key")
+    with suppress(OverflowError):  # the year 9999 has no room for another offset
+        if has_lost_zone and (in_zone := new.astimezone(old.tzinfo)).utcoffset() == new.utcoffset():
+            return in_zone
     return new
 
 

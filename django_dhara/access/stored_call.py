@@ -235,7 +235,7 @@ def _convert(parameter: Parameter, annotation: Annotation, stored: StoredArgumen
     if parameter.kind in parameters.VARIADIC:
         return value  # `arrange()` refuses it
     if stored and stored.note:
-        return convert_edited(value, stored.value, stored.note, annotation, name)
+        return convert_edited(value, stored.value, stored.note, annotation, name, is_hidden=stored.is_redacted)
     return convert_value(value, annotation, name)
 
 

@@ -88,13 +88,19 @@ def _find_previous(
     return stored_values.get(key, MISSING), found.get(key)
 
 
-def convert_edited(value: Any, stored_value: Any, note: notes.Note, annotation: Annotation, root: str) -> Any:
-    """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types."""
+def convert_edited(
+    value: Any, stored_value: Any, note: notes.Note, annotation: Annotation, root: str, *, is_hidden: bool = False
+) -> Any:
+    """Convert an edited argument. Raise PayloadError if the annotation is too vague to preserve the stored types.
+
+    Args:
+        is_hidden: the answer must not depend on whether the value equals the stored one, which would confirm a guess.
+    """
     try:
         previous_value = restore(stored_value, note, annotation, load=False)
     except PayloadError:  # the function has changed since the call was stored, so use its current annotation
         return convert_value(value, annotation, root)
-    if _are_identical(value, stored_value):
+    if not is_hidden and _are_identical(value, stored_value):
         return previous_value
     try:
         converted_previous = convert_value(stored_value, annotation, root)

@@ -20,6 +20,7 @@ from django_dhara.operate.tasks import change
 from django_dhara.states import State
 from django_dhara.testing import run_all
 from tests.app.corrected import Bill, Booking, Offer, Patch, Price, book, export, make_offers, pay, rent, send_bills
+from tests.app.models import Parcel
 from tests.app.typed import Color, Invoice, Line
 from tests.support.api import Api, a_secret, a_session, problem
 from tests.support.api_calls import csrf
@@ -318,7 +319,7 @@ def test_a_part_that_redaction_removes_is_not_lost_unnoticed(api, db, settings, 
 
 
 @task(max_attempts=1)
-def refuse(value: Parcel | tuple[int, str] | dict):
+def refuse(value: tuple[int, str] | dict):
     raise ValueError
 
 
