@@ -91,7 +91,7 @@ class Secrets:
         """Return the secrets that may begin before a cut, or end after one."""
         if len(self._texts) < _FEW:
             return sorted(self._texts, key=len, reverse=True)
-        longest, found = self._lengths[0], set()
+        longest, found = self._lengths[0], set[str]()
         for before, after in zip(parts[:-1:2], parts[2::2], strict=True):
             for index, edge in (self._by_start, before[-longest:]), (self._by_end, after[:longest]):
                 found.update(*(index.get(edge[at : at + MIN_LENGTH], ()) for at in range(len(edge))))

@@ -53,7 +53,7 @@ def describe_fields(cls: type, names: Collection[str]) -> dict[str, str]:
 
 def _describe_field(cls: type, name: str) -> str:
     annotation = _NO_CONTEXT.of_field(cls, name)
-    if annotation.is_resolved:
+    with suppress(UnresolvedAnnotation):
         return formatannotation(annotation.value)
     return " ".join([each.__name__ for each in annotation.known_classes])
 

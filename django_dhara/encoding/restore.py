@@ -324,7 +324,7 @@ _COLLECTIONS: dict[str, Callable[[list[Any]], Any]] = {
 _WRAPPERS: dict[str, Callable[..., Any]] = {
     "OrderedDict": OrderedDict,
     "Counter": Counter,
-    "frozendict": getattr(builtins, "frozendict", None),  # new in Python 3.15
+    "frozendict": getattr(builtins, "frozendict", dict),  # new in Python 3.15
     "MultiValueDict": MultiValueDict,
     "QueryDict": _create_query_dict,
     "bytearray": bytearray,

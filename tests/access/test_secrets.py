@@ -163,8 +163,13 @@ def test_a_text_is_masked_in_each_spelling(secret, text, expected):
 
 
 def test_masked_json_is_valid():
-    text = json.dumps({"n": 91234567, "a": "\nabcdef", "nabcdef": 1})
-    assert json.loads(Secrets([123456, "nabcdef"]).mask_json(text)) == {"n": "9…7", "a": "\nabcdef", "…": 1}
+    text = json.dumps({"n": 91234567, "m": 123456, "a": "\nabcdef", "nabcdef": 1})
+    assert json.loads(Secrets([123456, "nabcdef"]).mask_json(text)) == {
+        "n": 91234567,
+        "m": "…",
+        "a": "\nabcdef",
+        "…": 1,
+    }
 
 
 @dataclass(frozen=True)
@@ -436,5 +441,5 @@ def test_secrets_that_come_from_other_tasks_are_masked(db):
     run_all(raise_errors=False)
     messages = str([*Attempt.objects.values_list("message", "traceback")])
     assert ("refused …" in messages, "failed ['db', {}, '…']" in messages, "hunter" in messages) == (True, True, False)
-    page = a_client().get(page_of(fetched)).content.decode()
+    page = a_client("view_task").get(page_of(Task.objects.get(id=fetched.id))).content.decode()
     assert ("ann" in page, "hunter" in page) == (True, False)

@@ -21,8 +21,8 @@ from tests.support.api import Api, a_secret
 
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
-VALUE = {"secret-key": date(2026, 5, 1), "price": Decimal("9.90")}
-PLAIN = {"args": [], "kwargs": {"value": {"secret-key": "2026-05-01", "price": "9.90"}}}
+VALUE = {"private-day": date(2026, 5, 1), "price": Decimal("9.90")}
+PLAIN = {"args": [], "kwargs": {"value": {"private-day": "2026-05-01", "price": "9.90"}}}
 HIDDEN = {"args": [], "kwargs": {"value": "…"}}
 
 
@@ -49,7 +49,7 @@ def test_no_page_or_response_shows_type_notes(client, settings, monkeypatch, is_
     assert json.loads(documents[0].body) == (HIDDEN if is_redacting else PLAIN)
     for page in task_page, f"/admin/dhara/schedule/{schedule.pk}/change/", "/admin/dhara/event/default:priced/change/":
         text = shown(client.get(page))
-        assert ("secret-key" in text, "9.90" in text) == (not is_redacting, not is_redacting), page
+        assert ("private-day" in text, "9.90" in text) == (not is_redacting, not is_redacting), page
         assert TYPED_MARK not in text
         assert "decimal" not in text
     api = Api(a_secret())

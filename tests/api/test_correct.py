@@ -339,7 +339,7 @@ def test_a_correction_keeps_tuples_and_the_order_of_keys(api):
 
 def test_a_correction_of_an_argument_with_a_secret_loses_no_types(api):
     answer = corrected_to(api, {"price": Decimal(1), "token": "hunter2"}, {"price": "2", "token": "…"})
-    assert ("would lose them" in answer, "hunter2" in answer) == (True, False)
+    assert answer == "The value does not fit."
 
 
 def test_another_key_means_a_row_of_the_same_database():

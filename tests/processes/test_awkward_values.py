@@ -108,7 +108,7 @@ def test_a_worker_and_the_inline_backend_pass_the_same_arguments(crew, database,
         assert real[name].args == inline.args, name
     arrived = database.task(real["large float"].id)["result"]
     assert "float 1e+16" in str(arrived)
-    assert "float 0.0" in str(database.task(real["minus zero"].id)["result"])
+    assert "float -0.0" in str(database.task(real["minus zero"].id)["result"])
 
 
 # ------------------------------------------------------------------------------------------------------- rows

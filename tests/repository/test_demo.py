@@ -46,6 +46,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture
 def tea(db):
+    with connection.cursor() as cursor:  # the receipt of every tenth order fails on purpose
+        cursor.execute("SELECT setval(pg_get_serial_sequence('shop_order', 'id'), 1, false)")
     return Product.objects.create(name="Tea", price=4)
 
 

@@ -21,7 +21,8 @@ AT_START = {
     "conf": "cores default_backend options problems project routes shards values",
     "database": "atomic_guard blocking connection_state direct link_sql locking notify ownership prepared sql "
     "transactions views",
-    "encoding": "annotations calls ids jsonb ordered payload stored_options restore snapshots tracebacks typed",
+    "encoding": "annotations calls classes hints ids jsonb notes ordered payload records restore snapshots "
+    "stored_options tracebacks typed",
     "flows": "groups inputs operations tally",
     "mail": "checks options",
     "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
