@@ -27,14 +27,14 @@ def build_row(backend: Backend, call: Call, *, has_caller: bool = True) -> Row:
 
 def build_rows(backend: Backend, calls: Sequence[Call]) -> list[Row]:
     """Like `build_row`, but for many calls. Work that does not depend on the arguments is done once per task."""
-    examples, options = {(id(call.task), call.bound_in): call for call in calls}, backend.settings
-    builders = {key: _make_builder(backend, call) for key, call in examples.items()}
-    return [_encode_and_build(call, builders[id(call.task), call.bound_in], options) for call in calls]
+    keys, options = [(id(call.task), call._bound_in) for call in calls], backend.settings  # noqa: SLF001
+    builders = {key: _make_builder(backend, call) for key, call in dict(zip(keys, calls, strict=True)).items()}
+    return [_encode_and_build(call, builders[key], options) for key, call in zip(keys, calls, strict=True)]
 
 
 def _make_builder(backend: Backend, call: Call, *, has_caller: bool = True) -> RowBuilder:
     backend.validate_task(call.task)
-    with hooks.as_captured(call.bound_in, call.task, backend.settings):
+    with hooks.as_captured(call._bound_in, call.task, backend.settings):  # noqa: SLF001
         return RowBuilder(call.task, backend.settings, has_caller=has_caller)
 
 

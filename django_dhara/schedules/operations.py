@@ -56,7 +56,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
     backend: Backend = backend_of(call.task)
     backend.validate_task(call.task)
     definition = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
-    with hooks.as_captured(call.bound_in, call.task, backend.settings):
+    with hooks.as_captured(call._bound_in, call.task, backend.settings):  # noqa: SLF001
         context = contexts.of_caller(call.task, backend.settings)
     with atomic_enqueue(backend.settings.database):
         define(sql.on(backend.settings.database), backend.alias, [contexts.adopt(backend, definition, context)])

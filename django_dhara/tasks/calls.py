@@ -77,7 +77,7 @@ def collect_calls(calls: object) -> list[Any]:
 
 def _with_own_arguments(call: object) -> object:
     """Copy the arguments of a `Call(...)` before its generator goes on, as `bind()` does."""
-    if not isinstance(call, Call) or call.bound_in is not None:
+    if not isinstance(call, Call) or call._bound_in is not None:  # noqa: SLF001
         return call
     args, kwargs = call.args and snapshot(call.args), call.kwargs and snapshot(call.kwargs)
     return call if args is call.args and kwargs is call.kwargs else replace(call, args=args, kwargs=kwargs)

@@ -236,7 +236,7 @@ class Task(DjangoTask, Generic[P, R]):
         Args:
             args, kwargs: the function's arguments, without the context.
         """
-        return Call(self, args and snapshot(args), kwargs and snapshot(kwargs), bound_in=hooks.capture(self))
+        return Call(self, args and snapshot(args), kwargs and snapshot(kwargs), _bound_in=hooks.capture(self))
 
 
 def _apply_route(task: Task) -> None:
@@ -291,7 +291,7 @@ class Call(Generic[R]):
     # For Dhara's own tasks: text that is stored beside the arguments and never shown; see `encoding/private.py`.
     private: str = field(default="", repr=False, kw_only=True)
     # The context that `bind()` has kept, if that has created this call; see `hooks.capture()`.
-    bound_in: str | None = field(default=None, repr=False, compare=False, kw_only=True)
+    _bound_in: str | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __repr__(self) -> str:
         from django_dhara.tasks.sensitive import hide_secrets

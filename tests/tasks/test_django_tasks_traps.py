@@ -213,7 +213,7 @@ def test_6_an_unserializable_return_value_does_not_fail_the_task(transactional_d
     for result in results:
         result.refresh()
     assert [result.state for result in results] == [State.COMPLETED] * 2
-    assert ("could not be stored" in results[0].reason, results[1].return_value) == (True, [1, 2])
+    assert ("could not be stored" in results[0].reason, results[1].return_value) == (True, (1, 2))
 
 
 def test_7_exits_and_interrupts_are_failed_attempts(transactional_db):
