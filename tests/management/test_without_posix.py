@@ -52,7 +52,7 @@ result.wait(timeout=30)
 assert result.return_value == "interrupted"
 call_command("dhara_reaper", "--once", stdout=StringIO())
 for module in pkgutil.walk_packages(django_dhara.__path__, "django_dhara."):
-    if not module.name.endswith((".tenants", ".otel", ".sentry")):  # these need other packages
+    if not module.name.endswith((".tenants", ".multitenant", ".otel", ".sentry")):  # these need other packages
         importlib.import_module(module.name)
 call_command("check", "--deploy", "--tag=celery", stdout=StringIO())
 """

@@ -52,9 +52,11 @@ from tests.app.typed import echo
 parcel = Parcel.objects.create(owner="old")
 stored = stored_result_of(encode_return_value(echo, parcel, max_bytes=1000))
 cached = lambda rows=Parcel._base_manager.filter(pk__in=[parcel.pk]): list(rows.all())[0].owner
-before = cached()
-connection.cursor().execute("UPDATE app_parcel SET owner = 'new'")
-print(f"cached: {before}, loaded: {stored.restore(echo).owner}, cached again: {cached()}")
+change = lambda owner: connection.cursor().execute("UPDATE app_parcel SET owner = %s", [owner])
+cached(), change("new")
+print(f"cached: {cached()}, loaded: {stored.restore(echo).owner}")
+cached(), change("newer")
+print(f"still caching: {cached() != 'newer'}")
 """
 CACHED_RESULT = """
 from tests.app.tasks import add
@@ -80,7 +82,7 @@ def project(tmp_path):
 def test_a_child_process_finds_a_task_in_a_module_of_views(crew, database, project, tmp_path, function):
     (tmp_path / "own_views.py").write_text(VIEWS)
     task = database.add("", function=function)
-    crew.start("--processes", "1", **project("ROOT_URLCONF = 'own_views'"))
+    crew.start("--processes", "1", **project("ROOT_URLCONF = 'own_views'\nSILENCED_SYSTEM_CHECKS = ['dhara.E035']"))
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["lease"] == 1
 
@@ -147,7 +149,7 @@ def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, pr
 
 def test_cachalot_does_not_hide_a_change_to_an_instance(crew, project):
     settings = project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]\nCACHALOT_INVALIDATE_RAW = False")
-    crew.run("shell", "-c", CACHED_INSTANCE, **settings).says("cached: old, loaded: new, cached again: old")
+    crew.run("shell", "-c", CACHED_INSTANCE, **settings).says("cached: old, loaded: new", "still caching: True")
 
 
 def test_cachalot_does_not_cache_tasks(crew, project):

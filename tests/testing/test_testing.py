@@ -800,7 +800,7 @@ def test_values_that_cannot_be_stored_are_refused_with_their_path(db):
 def test_inline_runs_at_the_enqueue_and_needs_no_database(dhara_inline):
     assert isinstance(dhara_inline, InlineBackend)
     result = tell_types.enqueue((1, 2))
-    assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, [[1, 2], "[1, 2]"])
+    assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, [(1, 2), "(1, 2)"])
     assert result.attempts == len(result.worker_ids) == 1
     assert result.started_at <= result.last_attempted_at <= result.finished_at
     assert dhara_inline.calls == [result]
