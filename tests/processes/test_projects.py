@@ -44,6 +44,8 @@ def draw_slowly():
     # The pauses give the worker time to poll, which draws a random delay.
     return [time.sleep(0.3) or random.random() for _ in range(4)]
 """
+#: By default, cachalot ignores the database of the tests, because it does not know its engine.
+CACHALOT = "INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]\nCACHALOT_DATABASES = ['default']"
 CACHED_INSTANCE = """
 from django.db import connection
 from django_dhara.encoding.calls import encode_return_value, stored_result_of
@@ -52,7 +54,7 @@ from tests.app.typed import echo
 parcel = Parcel.objects.create(owner="old")
 stored = stored_result_of(encode_return_value(echo, parcel, max_bytes=1000))
 cached = lambda rows=Parcel._base_manager.filter(pk__in=[parcel.pk]): list(rows.all())[0].owner
-change = lambda owner: connection.cursor().execute("UPDATE app_parcel SET owner = %s", [owner])
+change = lambda owner: connection.connection.execute("UPDATE app_parcel SET owner = %s", [owner])
 cached(), change("new")
 print(f"cached: {cached()}, loaded: {stored.restore(echo).owner}")
 cached(), change("newer")
@@ -148,12 +150,12 @@ def test_a_worker_logs_although_existing_loggers_are_disabled(crew, database, pr
 
 
 def test_cachalot_does_not_hide_a_change_to_an_instance(crew, project):
-    settings = project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]\nCACHALOT_INVALIDATE_RAW = False")
+    settings = project(CACHALOT)
     crew.run("shell", "-c", CACHED_INSTANCE, **settings).says("cached: old, loaded: new", "still caching: True")
 
 
 def test_cachalot_does_not_cache_tasks(crew, project):
-    caller = crew.run("shell", "-c", CACHED_RESULT, **project("INSTALLED_APPS = ['cachalot', *INSTALLED_APPS]"))
+    caller = crew.run("shell", "-c", CACHED_RESULT, **project(CACHALOT))
     caller.says("state: PENDING")
     crew.start()
     assert caller.ends() == 0
