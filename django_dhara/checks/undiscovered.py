@@ -34,9 +34,9 @@ def check_undiscovered() -> Iterator[CheckMessage]:
         for name, path in files.items()
         if name not in discovery.always_imported and (declaration := _first_declaration(path))
     }
-    # If a module is not in `sys.modules`, task discovery did not import it. If it is there, it may have been imported
-    # by a view or a test rather than by discovery. Follow the imports to find out whether discovery would load it too.
-    reachable_modules = _reachable_modules(files) if any(name in sys.modules for name in declarations) else set()
+    # A module in `sys.modules` may have been imported by a view or a test, so follow the imports of task discovery. One
+    # that is not there may be imported under a condition, which turns its work off on purpose.
+    reachable_modules = _reachable_modules(files) if declarations else set()
     for name in sorted(declarations.keys() - reachable_modules):
         line, kind = declarations[name]
         yield Error(
@@ -91,7 +91,7 @@ def _describe_declaration(call: ast.Call, imported_names: dict[str, str]) -> str
 
 
 def _reachable_modules(files: dict[str, Path]) -> set[str]:
-    """Return the project's loaded modules that task discovery imports, either directly or indirectly."""
+    """Return the modules that task discovery may import, either directly or indirectly."""
     loaded_modules = files.keys() & set(sys.modules)
     visited_modules: set[str] = set()
     names = list(discovery.roots)
@@ -100,8 +100,8 @@ def _reachable_modules(files: dict[str, Path]) -> set[str]:
         if name and name not in visited_modules:
             visited_modules.add(name)
             names.append(name.rpartition(".")[0])
-            names.extend(_imported_paths(name, files[name], loaded_modules) if name in loaded_modules else ())
-    return visited_modules & loaded_modules
+            names.extend(_imported_paths(name, files[name], loaded_modules) if name in files else ())
+    return visited_modules
 
 
 def _imported_paths(name: str, path: Path, loaded_modules: set[str]) -> Iterator[str]:

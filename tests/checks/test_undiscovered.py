@@ -116,6 +116,12 @@ def test_a_module_that_the_setup_imports_is_not_reported(install, source):
     assert reported() == []
 
 
+def test_a_module_that_a_condition_leaves_out_is_not_reported(install):
+    tasks = "import os\nif os.environ.get('NIGHTLY_JOBS'):\n    from . import between"
+    install({"mill/tasks.py": tasks, "mill/between.py": "from .jobs import *", "mill/jobs.py": SCHEDULE})
+    assert reported() == []
+
+
 def test_ignores_what_only_looks_like_a_declaration(install):
     install(
         {
