@@ -99,6 +99,8 @@ class Locale(Hook):
 
 CALLER_LOCALE = f"{__name__}.CallerLocale"
 TENANTS, MULTITENANT = TENANT_HOOKS = "django_dhara.contrib.tenants.Tenant", "django_dhara.contrib.multitenant.Tenant"
+#: The metadata key for the name of a schema of django-tenants.
+TENANT_SCHEMA = "tenant_schema"
 
 
 def active(options: Options) -> tuple[str, ...]:

@@ -14,8 +14,9 @@ from django.utils import timezone
 
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.database import sql
-from django_dhara.encoding import calls, payload, stored_options
+from django_dhara.encoding import calls, notes, payload, stored_options
 from django_dhara.errors import UnknownFunction
+from django_dhara.hooks import TENANT_SCHEMA, TENANTS, library_hooks
 from django_dhara.states import State
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.definition import copy_task as copy_task
@@ -114,11 +115,18 @@ def result_from_row(
         backend=row.backend,
         errors=errors,
         worker_ids=worker_ids,
-        return_value=calls.stored_result(row.result, stored_options.result_type(row.metadata)),
+        return_value=calls.stored_result(row.result, _result_note(row.metadata)),
         progress=row.progress,
         counted=row.failures + row.lost + has_current,
         _warnings=row._state.db or (),  # noqa: SLF001 - documented by Django
     )
+
+
+def _result_note(metadata: Any) -> notes.Note:
+    """With django-tenants, the instances in a result are rows of the task's schema, whoever reads them."""
+    note = stored_options.result_type(metadata)
+    schema = note and metadata.get(TENANT_SCHEMA)
+    return ["schema", note, schema] if schema and TENANTS in library_hooks() and any(notes.models_in(note)) else note
 
 
 def _errors_and_workers(

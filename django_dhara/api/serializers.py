@@ -30,7 +30,7 @@ from django_dhara.steps.explain import describe_wait
 from django_dhara.steps.waiting import waits_of
 from django_dhara.tasks import registry
 from django_dhara.tasks.scopes import without_scope
-from django_dhara.tasks.sensitive import find_secrets
+from django_dhara.tasks.sensitive import find_secrets, hide_named
 
 #: The task columns that can hold large values.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -114,6 +114,7 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
     result, progress, metadata = (
         text and secrets.mask_json(text) for text in (row.result_text, row.progress_text, row.metadata_text)
     )
+    metadata = metadata and hide_named(metadata)  # clients may need a token from a result, but not a header from here
     return schemas.Task(
         **_common_fields(row, caller, secrets),
         **task_retention._asdict(),

@@ -10,7 +10,7 @@ from django.db import connections
 from django_tenants import utils
 
 from django_dhara.errors import Discard
-from django_dhara.hooks import Hook, on_sync_thread
+from django_dhara.hooks import TENANT_SCHEMA, Hook, on_sync_thread
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask
@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Tenant"]
 
-#: The metadata key for the name of the tenant's schema.
-KEY = "tenant_schema"
+KEY = TENANT_SCHEMA
 
 
 class Tenant(Hook):

@@ -66,8 +66,9 @@ class Secrets:
     def __bool__(self) -> bool:
         return bool(self._values)
 
-    def __or__(self, other: Secrets) -> Secrets:
-        return Secrets([*self._values, *other._values], hides_keys=self._hides_keys) if other else self
+    def union(self, others: list[Secrets]) -> Secrets:
+        values = [value for other in others for value in other._values]  # noqa: SLF001
+        return Secrets([*self._values, *values], hides_keys=self._hides_keys) if values else self
 
     def mask(self, text: str) -> str:
         for secret in self._found_in(text):

@@ -108,6 +108,13 @@ class _Restorer:
         self._records = class_records
         return self.restore(plain, note, annotation)
 
+    def _restore_schema(self, plain: Any, annotation: Annotation, note: Note, schema: str) -> Any:
+        tenants = import_module("django_tenants.utils")
+        if not tenants.schema_exists(schema):  # PostgreSQL would use the tables of the public schema instead
+            raise InstanceMissing(f"The schema {schema!r}, which had the instances in this value, no longer exists.")
+        with tenants.schema_context(schema):
+            return self.restore(plain, note, annotation)
+
     def _restore_dict(
         self, plain: dict[str, Any], annotation: Annotation, values: Any, keys: Any, order: list[int] | None = None
     ) -> dict[Any, Any]:
@@ -332,4 +339,4 @@ _WRAPPERS: dict[str, Callable[..., Any]] = {
     "fold": lambda value: value.replace(fold=1),
     "tzname": lambda value, name: value.replace(tzinfo=timezone(value.utcoffset(), name)),
 }
-_OTHER_KINDS = ("classes", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")
+_OTHER_KINDS = ("classes", "schema", "json", "enum", "member", "dataclass", "namedtuple", "pydantic", "model")

@@ -15,7 +15,7 @@ from psycopg.pq import TransactionStatus
 from django_dhara.database.connection_state import state_of
 from django_dhara.database.transactions import is_open
 from django_dhara.errors import Discard
-from django_dhara.hooks import Hook
+from django_dhara.hooks import TENANT_HOOKS, Hook, on_sync_thread
 from django_dhara.run.context import Context
 from django_dhara.tasks import registry
 from django_dhara.tasks.celery_hints import is_celery_function
@@ -34,12 +34,12 @@ def enter_hook(stack: ExitStack, hook: Hook, run: Run) -> None:
     stack.enter_context(hook.around_run(Context(run)))
     for database in sorted(_open_databases() - before):
         _check_allowed(hook, run, database)
-        stack.enter_context(_requiring_commit(hook, connections[database]))
+        stack.enter_context(_requiring_commit(hook, database))
 
 
 async def aenter_hook(stack: AsyncExitStack, hook: Hook, run: Run) -> None:
     """Like `enter_hook()`, for `around_async_run()`. Only a hook that overrides it can reach the database."""
-    is_examined = type(hook).around_async_run is not Hook.around_async_run and _may_have_steps(run)
+    is_examined = type(hook).around_async_run is not Hook.around_async_run and _name(hook) not in TENANT_HOOKS
     before = await sync_to_async(_open_databases)() if is_examined else set()
     try:
         await stack.enter_async_context(hook.around_async_run(Context(run)))
@@ -50,6 +50,7 @@ async def aenter_hook(stack: AsyncExitStack, hook: Hook, run: Run) -> None:
         ) from error
     for database in sorted(await sync_to_async(_open_databases)() - before) if is_examined else ():
         _check_allowed(hook, run, database)
+        await stack.enter_async_context(on_sync_thread(_requiring_commit(hook, database)))
 
 
 def _open_databases() -> set[str]:
@@ -77,9 +78,10 @@ def _may_have_steps(run: Run) -> bool:
 
 
 @contextmanager
-def _requiring_commit(hook: Hook, connection: Any) -> Iterator[None]:
+def _requiring_commit(hook: Hook, database: str) -> Iterator[None]:
     """Fail the run if the function has caught a database error. The hook would roll back without an exception."""
     yield
+    connection: Any = connections[database]
     raw = state_of(connection).session
     if connection.needs_rollback or (raw is not None and raw.pgconn.transaction_status == TransactionStatus.INERROR):
         raise TransactionManagementError(

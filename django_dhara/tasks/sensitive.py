@@ -183,7 +183,11 @@ def _parameters(task: DjangoTask | None) -> _SecretParameters:
 def _read_parameters(function: Callable[..., Any], takes_context: bool) -> _SecretParameters:
     declared = {*_declared_names(function)}
     secret, visible, defaults, hides_rest = declared - {_ALL}, {""}, [], False
-    for position, each in enumerate([*signature(function).parameters.values()][takes_context:]):
+    parameters = [*enumerate([*signature(function).parameters.values()][takes_context:])]
+    if celery_hints.is_celery_function(function) and (wrapped := getattr(function, "__wrapped__", None)):
+        with suppress(ValueError):  # a built-in has no signature
+            parameters += enumerate(signature(wrapped).parameters.values())  # a decorator hides these names
+    for position, each in parameters:
         is_secret = bool({_ALL, each.name} & declared or SECRET_NAME.search(each.name))
         if each.kind in VARIADIC:
             hides_rest |= is_secret

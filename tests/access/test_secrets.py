@@ -443,3 +443,10 @@ def test_secrets_that_come_from_other_tasks_are_masked(db):
     assert ("refused …" in messages, "failed ['db', {}, '…']" in messages, "hunter" in messages) == (True, True, False)
     page = a_client("view_task").get(page_of(Task.objects.get(id=fetched.id))).content.decode()
     assert ("ann" in page, "hunter" in page) == (True, False)
+
+
+def test_a_follower_masks_the_secrets_of_its_task_although_it_has_logged_before(db):
+    run = a_run()
+    assert not run.secrets
+    run.followed = connect.enqueue("db", {}, "hunter-argument")
+    assert run.secrets.mask("hunter-argument") == "…"

@@ -223,3 +223,51 @@ def test_schedules_keep_their_tenant_and_older_keys_and_names_still_count(shop):
         "globex [('globex', 'plain', 2)]",
         "public [('public', 'keyed', 1)]",
     ]
+
+
+READ_RESULT = """
+from django.core.management import call_command
+from django.db import connection
+from django_dhara.errors import InstanceMissing
+from django_dhara.testing import run_all
+from django_tenants.utils import schema_context
+from shop import tasks
+from shop.models import Domain, Tenant
+call_command("migrate", run_syncdb=True, verbosity=0, skip_checks=True)
+[acme] = Tenant.objects.bulk_create([Tenant(schema_name="acme")])
+Domain.objects.bulk_create([Domain(domain="public", tenant=acme)])
+connection.cursor().execute("CREATE SCHEMA acme; CREATE TABLE acme.shop_domain AS TABLE shop_domain")
+connection.cursor().execute("UPDATE acme.shop_domain SET domain = 'acme'")
+with schema_context("acme"):
+    result = tasks.first.enqueue()
+caller = tasks.call_first.enqueue()
+run_all()
+print(result.wait().domain, caller.wait())
+connection.cursor().execute("DROP SCHEMA acme CASCADE")
+try:
+    result.return_value
+except InstanceMissing as error:
+    print(error)
+"""
+RETURNING = """
+from django_tenants.utils import schema_context
+from shop.models import Domain
+
+@task
+def first() -> Domain:
+    return Domain.objects.get()
+
+@task(takes_context=True)
+def call_first(context):
+    with schema_context("acme"):
+        call = first.bind()
+    return context.run("first", call).domain
+"""
+
+
+def test_the_instances_in_a_result_come_from_the_schema_of_its_task(shop):
+    shop.release("new", SETTINGS, TASKS + RETURNING, models=MODELS)
+    assert shop.python("new", READ_RESULT).output().splitlines()[-2:] == [
+        "acme acme",
+        "The schema 'acme', which had the instances in this value, no longer exists.",
+    ]

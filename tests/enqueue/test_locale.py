@@ -145,3 +145,14 @@ def test_a_schedule_that_a_migration_sets_is_translated(commits):
         schedules.set("digest", "0 3 1 1 *", show.bind())
     schedules.run_now("digest")
     assert results()[0][0] == "en-us"
+
+
+@task
+async def complain():
+    return translation.gettext_lazy("Yes")
+
+
+def test_lazy_text_in_the_result_of_a_coroutine_has_its_language():
+    with translation.override("de"):
+        complain.enqueue()
+    assert results() == ["Ja"]

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from uuid import uuid4
@@ -183,7 +183,7 @@ def tenants(run, monkeypatch):
     """Load the manual's hooks, and have workers use a role to which its policy applies. Tenants take turns."""
     module, role = ModuleType("shop_hooks"), f"dhara_{uuid4().hex}"
     monkeypatch.setitem(sys.modules, "shop_hooks", module)
-    module.tenancy = SimpleNamespace(current_id=iter([1, 2, None] * 4).__next__)
+    module.tenancy = SimpleNamespace(current_id=iter([1, 2, None] * 4).__next__, override=nullcontext)
     exec("\n".join(re.findall(r"```python\n(.*?)```", RECIPE, re.DOTALL)), vars(module))
     [policy] = re.findall(r"```sql\n(.*?)```", RECIPE, re.DOTALL)
     connection.cursor().execute(
@@ -219,3 +219,8 @@ def test_a_hook_that_queries_on_the_event_loop_is_refused_by_name(run, tenants):
     [result] = run("shop_hooks.RowSecurity", read_async.bind())
     assert (result.state, len(result.errors)) == ("DEAD", 1)
     assert "The hook shop_hooks.RowSecurity uses the database on the event loop" in result.errors[0].traceback
+
+
+@task(max_attempts=1)
+async def swallows_async():
+    await sync_to_async(plain.func)("ORM")
