@@ -88,6 +88,11 @@ async def async_durable(context):
     CALLS.append(1)
 
 
+@task(max_attempts=1)
+async def swallows_async():
+    await sync_to_async(plain.func)("ORM")
+
+
 @pytest.fixture
 def run(database, settings, django_db_blocker):
     database("other")
@@ -133,9 +138,9 @@ def test_an_atomic_task_is_refused_if_its_declared_writes_would_commit_after_it(
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("how", ["ORM", "SQL"])
+@pytest.mark.parametrize("how", ["ORM", "SQL", "async"])
 def test_a_task_does_not_complete_if_it_has_broken_the_hooks_transaction(run, how):
-    [result] = run("Opens", plain.bind(how))
+    [result] = run("Opens", swallows_async.bind() if how == "async" else plain.bind(how))
     assert (result.state, Effect.objects.count()) == ("DEAD", 0)
     assert "Opens opened on 'default' cannot commit" in result.errors[0].traceback
 
@@ -219,8 +224,3 @@ def test_a_hook_that_queries_on_the_event_loop_is_refused_by_name(run, tenants):
     [result] = run("shop_hooks.RowSecurity", read_async.bind())
     assert (result.state, len(result.errors)) == ("DEAD", 1)
     assert "The hook shop_hooks.RowSecurity uses the database on the event loop" in result.errors[0].traceback
-
-
-@task(max_attempts=1)
-async def swallows_async():
-    await sync_to_async(plain.func)("ORM")
