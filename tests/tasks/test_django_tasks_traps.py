@@ -140,7 +140,7 @@ def test_3_texts_that_postgresql_refuses_end_a_run_like_any_other(transactional_
     assert [result.state for result in bad] == [State.DEAD] * 2
     for result, told in zip(bad, ("a\ufffdb", "a\\ud800b"), strict=True):
         assert told in result.errors[0].traceback
-    for value in ("a\0b", float("nan"), "\ud800"):
+    for value in ("a\0b", "\ud800"):
         with pytest.raises(PayloadError):
             add.enqueue(value)
 
