@@ -123,7 +123,7 @@ def result_from_row(
 
 
 def _result_note(metadata: Any) -> notes.Note:
-    """With django-tenants, the instances in a result are rows of the task's schema, whoever reads them."""
+    """Return the type note of a result. With django-tenants, it also names the schema that has its instances."""
     note = stored_options.result_type(metadata)
     schema = note and metadata.get(TENANT_SCHEMA)
     return ["schema", note, schema] if schema and TENANTS in library_hooks() and any(notes.models_in(note)) else note
