@@ -450,3 +450,9 @@ def test_a_follower_masks_the_secrets_of_its_task_although_it_has_logged_before(
     assert not run.secrets
     run.followed = connect.enqueue("db", {}, "hunter-argument")
     assert run.secrets.mask("hunter-argument") == "…"
+
+
+def test_the_api_hides_secret_keys_in_metadata(db):
+    result = anything.using(metadata={"Authorization": "Bearer hunter2", "shop": "tea"}).enqueue()
+    metadata = Api(a_secret()).get(f"/tasks/{result.id}").json()["metadata"]
+    assert (metadata["Authorization"], metadata["shop"]) == ("…", "tea")
