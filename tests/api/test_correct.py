@@ -351,4 +351,4 @@ def test_another_key_means_a_row_of_the_same_database():
 def test_a_correction_does_not_confirm_the_guess_of_a_secret(api):
     value = {"price": Decimal(1), "token": "hunter2"}
     right, wrong = (corrected_to(api, value, {"price": "1", "token": guess}) for guess in ("hunter2", "hunter3"))
-    assert right == wrong == "The value does not fit."
+    assert (right, "would lose them" in right) == (wrong, True)
