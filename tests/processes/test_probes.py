@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -160,10 +161,11 @@ def test_a_path_that_is_not_a_heartbeat_file_is_not_overwritten(tmp_path, kind):
         "link to nowhere": lambda: path.symlink_to(tmp_path / "nowhere"),
     }
     make[kind]()
-    before = path.lstat()
+    describe = attrgetter("st_mode", "st_ino", "st_size", "st_mtime_ns")  # reading a link changes its access time
+    before = describe(path.lstat())
     with pytest.raises(ValueError, match="not a heartbeat file"):
         HeartbeatFile(str(path)).begin()
-    assert path.lstat()[:8] == before[:8]
+    assert describe(path.lstat()) == before
     assert sorted(tmp_path.iterdir()) == [path, other]
 
 

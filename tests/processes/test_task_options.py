@@ -39,7 +39,10 @@ def test_a_worker_and_its_child_send_start_and_stop_signals(crew, database, tmp_
     assert worker.stop() == 0
     heard = re.findall(r"heard ([a-z]+_st(?:arted|opping|opped))", worker.log)
     assert sorted(heard) == sorted(hooked.LIFE)
-    assert (heard[0], heard[-1]) == ("worker_started", "worker_stopped")
+    # A child starts while its worker does, so the order is only fixed within each process, and at the end.
+    assert [name for name in heard if "worker" in name] == ["worker_started", "worker_stopping", "worker_stopped"]
+    assert [name for name in heard if "child" in name] == ["child_started", "child_stopping"]
+    assert heard[-1] == "worker_stopped"
     assert ("flushed" in worker.log, "have not returned" in worker.log) == (seconds < 10, seconds > 10)
 
 
