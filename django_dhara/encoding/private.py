@@ -17,6 +17,8 @@ from django_dhara.encoding.payload import Encoded
 KEY = "private"
 #: If this key of a mail task's metadata is true, erasing the task removes the private part, but keeps the arguments.
 MAIL_TASKS, KEEPS_ARGUMENTS = "django_dhara.mail.tasks.", "keep_summary"
+#: The start of the idempotency key of a message that a task has sent; see `mail/repeats.py`.
+MAIL_KEY = "mail "
 
 
 def add(encoded: Encoded, text: str) -> Encoded:

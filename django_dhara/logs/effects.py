@@ -1,11 +1,13 @@
-"""Tracks the email and tasks that a run has committed without keys, and that a retry would therefore enqueue again."""
+"""Tracks what a retry would enqueue again: the tasks that a run has committed without keys, and its mail."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
+from itertools import count
 from typing import Any
 
 from django.db import transaction
@@ -19,10 +21,16 @@ class Effects:
     is_in_step: Callable[[], bool] | None = None
     #: Called when `function` changes. A child process tells its worker, since it may be killed at any time.
     on_change: Callable[[str], None] | None = None
+    suppressed_mails = 0
 
     def __init__(self) -> None:
         #: By the work that would be repeated: the whole "run", the current "step", or the current "row" of `each()`.
         self._functions: dict[str, str] = {}
+
+    @cached_property
+    def mail_numbers(self) -> dict[str, Iterator[int]]:
+        """Numbers the equal messages of the run; see `mail/repeats.py`."""
+        return defaultdict(count)
 
     def add_on_commit(self, connection: Any, function: str) -> None:
         scopes = ["step", "row"] if self.is_in_step and self.is_in_step() else ["run"]

@@ -46,9 +46,8 @@ def warn_after_commit(run: WarnedRun, outcome: Outcome) -> None:
 def warn_before_retry(run: WarnedRun, outcome: Outcome, state: State | None, function: str) -> None:
     """Report a failed run whose task will be retried, although it has enqueued `function` without a key."""
     if function and isinstance(outcome, Failed | TimedOut) and state in (State.PENDING, State.HELD):
-        what, key = ("email", "") if function.startswith("django_dhara.mail.") else (function, "an idempotency key, ")
-        problem = f"Run {run.claim.lease} failed after it had enqueued {what}, so a retry may enqueue it again."
-        remedy = f"To prevent duplicates, use {key}atomic=True, context.step() or context.each()."
+        problem = f"Run {run.claim.lease} failed after it had enqueued {function}, so a retry may enqueue it again."
+        remedy = "To prevent duplicates, use an idempotency key, atomic=True, context.step() or context.each()."
         run.add_warning(new_warning(WarningKind.ENQUEUED_BEFORE_FAILURE, f"{problem} {remedy}"))
 
 

@@ -3,6 +3,7 @@
 backend.py   validates messages and enqueues them
 options.py   reads the settings, and finds the wrapped backend
 content.py   converts a message to text and back
+repeats.py   keeps a retry from repeating the mail of an earlier run
 tasks.py     the task functions
 delivery.py  passes a message to the wrapped backend, and decides whether a failure is permanent
 reports.py   recognizes error reports, which are sent at once

@@ -111,6 +111,7 @@ class EmailBackend(BaseEmailBackend):
         return calls
 
     def _enqueue(self, calls: Sequence[Call]) -> int:
+        from django_dhara.mail.repeats import enqueue_once
         from django_dhara.tasks.backends import backend_of
         from django_dhara.tasks.routing import route
 
@@ -122,7 +123,7 @@ class EmailBackend(BaseEmailBackend):
         with backend.atomic() if len(calls) > 1 or self.fail_silently else nullcontext():
             # Use one statement per message, because attachments could make a combined statement too large.
             for call in calls:
-                backend.enqueue_many([call])
+                enqueue_once(backend, call)
         return len(calls)
 
     def _send_report(self, message: EmailMessage, report: Report) -> int:

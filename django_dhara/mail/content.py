@@ -81,6 +81,17 @@ def dump(message: EmailMessage, *, needs_mime: bool = True) -> str:
     return text
 
 
+def identify(text: str) -> str:
+    """Return the parts of a stored message that stay the same when the same code builds the message again."""
+    data = json.loads(zlib.decompress(b64decode(text)))
+    attributes, rendered = data["attributes"], _decode(data["rendered"]) or b""
+    recipients = {name: sorted(map(str, _decode(attributes.pop(name)) or ())) for name in ("to", "cc", "bcc")}
+    for value in data["headers"].values():
+        rendered = rendered.replace(value.encode(), b"")
+    rendered = re.sub(rb"={15}\d+==", b"", rendered)  # Python's MIME boundaries are random
+    return json.dumps([attributes, recipients, data["envelope"], rendered.decode("latin-1")])
+
+
 def _build_mime(message: EmailMessage, *, is_required: bool) -> tuple[dict[str, str], bytes]:
     """Have Django check a message. Return its generated headers, and the message as it is sent."""
     try:

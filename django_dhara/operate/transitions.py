@@ -17,8 +17,10 @@ from django_dhara.database.sql import Execute
 from django_dhara.encoding.stored_options import (
     AS_PART,
     CANCEL_MARK_SQL,
+    EARLIER_SNOOZES,
     REVIVED,
     RUN_NOW,
+    all_snoozes_sql,
     with_cancel_mark_sql,
     with_option_sql,
 )
@@ -137,6 +139,9 @@ _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDIN
 
 _WAITING_STATE = "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
+_WITH_SNOOZES = f"""CASE WHEN task.snoozed = 0 THEN revived.metadata
+    ELSE {with_option_sql("revived.metadata", EARLIER_SNOOZES, all_snoozes_sql("task"))} END""".replace("{}", "{{}}")
+
 #: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts. A part
 #: of a canceled job keeps its delay if it has never run. A durable part may have missed its wake-up since.
 _REVIVE = f"""/* dhara:revive */
@@ -144,7 +149,7 @@ WITH {_held_cte(_IS_REVIVABLE)}{REOPEN}
 UPDATE dhara_task AS task
 SET state = {_WAITING_STATE}, finished_at = NULL, cancel_requested_at = NULL,
     run_at = greatest(statement_timestamp(), CASE WHEN {_MARK} = '{AS_PART}' AND lease = 0 THEN run_at END),
-    metadata = {_revived_metadata_sql("task")},
+    metadata = (SELECT {_WITH_SNOOZES} FROM (SELECT {_revived_metadata_sql("task")}) AS revived(metadata)),
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
     error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''),
     expires_at = NULL, reason = NULL

@@ -33,7 +33,8 @@ class WarningKind(TextChoices):
     RESULT_LOST = "result_lost", _("The result could not be stored")
     WAIT_CAUGHT = "wait_caught", _("The function went on after a wait")
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")
-    ENQUEUED_BEFORE_FAILURE = "enqueued_before_failure", _("A retry may repeat email or tasks")
+    ENQUEUED_BEFORE_FAILURE = "enqueued_before_failure", _("A retry may repeat tasks")
+    MAIL_SUPPRESSED = "mail_suppressed", _("Email from an earlier run was not sent again")
     FUNCTION_UNKNOWN = "function_unknown", _("No worker has the function")
     QUERY_REFUSED = "query_refused", _("A query was refused after a timeout")
 
@@ -46,6 +47,7 @@ MINOR_KINDS = frozenset(
         WarningKind.WAIT_CAUGHT,
         WarningKind.CLEANUP_UNFINISHED,
         WarningKind.RESULT_COPIED,
+        WarningKind.MAIL_SUPPRESSED,
     }
 )
 #: These kinds are minor until a task gets one in two runs. Their messages name the run, so that they are not merged.

@@ -742,6 +742,20 @@ def a_message_outlives_a_rollback(s, wrong):
     (s if wrong else s.note("mailed", subject="m")).add("a", mail.SEND, subject="m")
 
 
+@breaks(mail.each_committed_message_has_one_task)
+def a_retry_repeats_a_message(s, wrong):
+    s.note("mailed", subject="m").add("a", mail.SEND, subject="m").start("a")
+    s.end("a", "COMPLETED") if wrong else s.end("a", "DEAD", "Discard")
+    s.add("b", mail.SEND, subject="m")
+
+
+@breaks(mail.a_completed_sender_has_enqueued_each_message)
+def a_retry_drops_a_message(s, wrong):
+    s.add("a", mail.remind).run("a")
+    for subject in mail.subjects_of("a")[wrong:]:
+        s.add(subject, mail.SEND, subject=subject)
+
+
 @breaks(mail.each_recipient_gets_the_message_once)
 def a_deferred_recipient_is_dropped(s, wrong):
     s.add("a", mail.SEND, subject="m").run("a").event("mail", subject="m", to=mail.recipients_of("m")[: 2 - wrong])

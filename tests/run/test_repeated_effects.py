@@ -1,4 +1,4 @@
-"""A failed run that has enqueued email or tasks without keys leaves a warning, with the database and in memory."""
+"""A failed run that has enqueued tasks without keys leaves a warning, with the database and in memory."""
 
 from contextlib import suppress
 
@@ -178,10 +178,6 @@ def test_an_atomic_task_commits_nothing_when_it_fails():
     assert (len(result.errors), result.warnings) == (1, ())
 
 
-def test_the_warning_about_email_names_no_address(configure):
+def test_email_leaves_no_warning_because_it_is_not_repeated(configure):
     configure()
-    [message] = warnings_after(lambda context: send())
-    assert message == (
-        "Run 1 failed after it had enqueued email, so a retry may enqueue it again. To prevent duplicates, use "
-        "atomic=True, context.step() or context.each()."
-    )
+    assert warnings_after(lambda context: send()) == []

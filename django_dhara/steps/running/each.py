@@ -235,6 +235,7 @@ class _Pager:
                 continue  # a filter across a relation can return a row more than once
             if self._count and (monotonic() > end_at or steps.should_stop):
                 return False
+            steps.row = self._record.name, key
             try:
                 value = steps.call_function(self._record.name, function, row)
             except StepError:

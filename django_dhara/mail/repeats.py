@@ -1,0 +1,83 @@
+"""Keeps a retry from repeating the mail of an earlier run, by giving each message of a run an idempotency key.
+
+A key is "mail ROUND DIGEST NUMBER". The round counts the sender's snoozes, so that a poller can send an equal message
+each time. The digest covers the sender, the message, and the place from which a retry would continue. The number
+counts the equal messages of one run. A number is not reused after a rollback, so a key can never suppress a message of
+the run that chose it. `pruning/retention.py` keeps the keys of the current round until the sender has completed.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+from uuid import UUID
+
+from django.utils.crypto import salted_hmac
+
+from django_dhara.encoding import private, stored_options
+from django_dhara.errors import IdempotencyConflict
+from django_dhara.lifecycle.current import current_run
+from django_dhara.logs.effects import current_effects
+from django_dhara.logs.warn import warn
+from django_dhara.mail import content
+from django_dhara.run.cutoff import active_run
+from django_dhara.states import State
+from django_dhara.tasks.definition import copy_task
+from django_dhara.telemetry.task_warnings import WarningKind
+
+if TYPE_CHECKING:
+    from django_dhara.backend import QueueBackend
+    from django_dhara.results import TaskResult
+    from django_dhara.run.state import Run
+    from django_dhara.tasks import Call
+
+
+def enqueue_once(backend: QueueBackend, call: Call) -> None:
+    """Enqueue a message, unless an earlier run of the current task has done so, and its delivery has not failed."""
+    run = cast("Run | None", current_run.get()) or active_run.get()  # the jobs of a thread pool only have the latter
+    if run is None or run.outcome is not None or current_effects.get() is None:  # or this is a receiver or a report
+        backend.enqueue_many([call])
+        return
+    prefix = _key_prefix(run, call)
+    for number in run.effects.mail_numbers[prefix]:
+        task = copy_task(call.task, idempotency_key=f"{prefix} {number}")
+        try:
+            [result] = backend.enqueue_many([replace(call, task=task)])
+        except IdempotencyConflict as error:  # the summary has the recipients in another order
+            result = backend.get_result(str(error.task_id))
+        else:
+            if not result.duplicate:
+                return
+        if not _has_failed(backend, result):
+            _report(run, call, result)
+            return
+
+
+def _key_prefix(run: Run, call: Call) -> str:
+    claim, position = run.claim, run.steps.position if run.steps else None
+    place = json.dumps([str(claim.id), json.loads(claim.checkpoint or "null"), position], sort_keys=True)
+    text = f"{place} {call.kwargs['mailer']} {content.identify(call.private or '')}"
+    # The key outlasts the erased message. Without a secret, a short code in the message could be guessed from it.
+    digest = salted_hmac("django_dhara.mail", text, algorithm="sha256").hexdigest()[:32]
+    earlier_snoozes = int(stored_options.read(claim.metadata, stored_options.EARLIER_SNOOZES) or 0)
+    return f"{private.MAIL_KEY}{earlier_snoozes + claim.snoozed} {digest}"
+
+
+def _has_failed(backend: QueueBackend, mail: TaskResult) -> bool:
+    """A message that was canceled on request has no reason. It has not failed, and must not come back."""
+    if mail.is_finished:
+        return mail.state is State.DEAD or (mail.state is State.CANCELED and mail.reason is not None)
+    return backend.is_past_expiry(UUID(mail.id))
+
+
+def _report(run: Run, call: Call, mail: TaskResult) -> None:
+    """The recipients and the subject are only named if they would outlast the delivery anyway."""
+    keeps_summary = private.KEEPS_ARGUMENTS in (getattr(call.task, "metadata", None) or {})
+    summary = "{subject!r} to {to}".format_map(call.kwargs) if keeps_summary else "a message"
+    run.effects.suppressed_mails += 1
+    message = (
+        f"Run {run.claim.lease} did not send {summary} again, because an earlier run had enqueued it as task "
+        f"{mail.id}. Messages suppressed in this run so far: {run.effects.suppressed_mails}."
+    )
+    warn(WarningKind.MAIL_SUPPRESSED, message, run)
