@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 def enqueue_once(backend: QueueBackend, call: Call) -> None:
     """Enqueue a message, unless an earlier run of the current task has done so, and its delivery has not failed."""
     run = cast("Run | None", current_run.get()) or active_run.get()  # the jobs of a thread pool only have the latter
-    if run is None or run.outcome is not None or current_effects.get() is None:  # or this is a receiver or a report
+    if run is None or current_effects.get() is None:  # error reports are not tracked
         backend.enqueue_many([call])
         return
     prefix = _key_prefix(run, call)

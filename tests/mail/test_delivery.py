@@ -166,6 +166,7 @@ def test_an_enqueued_report_is_not_a_repeated_effect(smtp, admins, transactional
     run_one(raise_errors=False)
     result.refresh()
     assert (Row.objects.count(), len(result.errors), result.warnings) == (2, 1, ())
+    assert not Row.objects.exclude(idempotency_key=None).exists(), "a retry's report would be suppressed"
 
 
 def test_reports_about_dead_mail_do_not_loop(smtp, admins, transactional_db):

@@ -180,7 +180,7 @@ def test_equal_mails_of_other_steps_and_rows_go_out(either, smtp):
         context.step("last", lambda: notify("last"))
 
     result = enqueue(body)
-    run_everything()
+    run_all(include_scheduled=True, raise_errors=False, replay=False)
     result.refresh()
     assert (result.state, failing, len(smtp.received)) == ("COMPLETED", set(), 5)
 
