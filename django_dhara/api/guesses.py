@@ -1,4 +1,4 @@
-"""Keeps callers from finding a redacted argument by trial and error.
+"""Keeps callers from finding a redacted or erased argument by trial and error.
 
 A request that reuses an idempotency key succeeds only if it has the same arguments, so each one tests a guess.
 """
@@ -14,7 +14,7 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.database import sql
 from django_dhara.encoding.payload import OPTIONS_KEY
-from django_dhara.encoding.stored_options import with_option_sql
+from django_dhara.encoding.stored_options import IS_ERASED, with_option_sql
 from django_dhara.tasks import Call, registry, scopes
 from django_dhara.tasks.backends import backend_of
 
@@ -23,7 +23,8 @@ MAX_CONFLICTS = 10
 
 _CONFLICTS = f"coalesce((metadata #>> ARRAY['{OPTIONS_KEY}', 'conflicts'])::int, 0)"
 _COUNT = f"""/* dhara:count_conflict */
-UPDATE dhara_task SET metadata = {with_option_sql("metadata", "conflicts", f"{_CONFLICTS} + 1")} WHERE id = %(id)s"""
+UPDATE dhara_task SET metadata = {with_option_sql("metadata", "conflicts", f"{_CONFLICTS} + 1")}
+WHERE id = %(id)s AND (%(is_redacted)s OR metadata -> '{OPTIONS_KEY}' -> '{IS_ERASED}' = 'true')"""
 _OWNERS = f"""/* dhara:key_owners */
 SELECT position, key, metadata, queue, conflicts
 FROM unnest(%(position)s::int[], %(function)s::text[], %(key)s::text[]) AS given(position, function, key), LATERAL (
@@ -33,8 +34,8 @@ ORDER BY position"""
 
 
 def count_conflict(database: str, row: Any) -> None:
-    if redaction.redact_arguments(row.function, row.payload_text, row.layout).is_redacted:
-        sql.on(database)(_COUNT, {"id": row.id})
+    is_redacted = redaction.redact_arguments(row.function, row.payload_text, row.layout).is_redacted
+    sql.on(database)(_COUNT, {"id": row.id, "is_redacted": is_redacted})
 
 
 def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
@@ -67,7 +68,8 @@ def refuse_guesses(calls: Sequence[Call], caller: Caller, field: str) -> None:
 
 
 def _has_hidden_arguments(call: Call) -> bool:
-    return redaction.applies_to(call.task.module_path, repr((call.args, call.kwargs)))
+    is_erased = getattr(call.task, "erase", False)
+    return is_erased or redaction.applies_to(call.task.module_path, repr((call.args, call.kwargs)))
 
 
 def key_conflict_error(field: str) -> Problem:

@@ -25,7 +25,7 @@ from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import dhara_backends
-from django_dhara.tasks.parameters import VARIADIC, parameters_of
+from django_dhara.tasks.parameters import parameters_of
 from django_dhara.tasks.shards import can_store, expand
 
 if TYPE_CHECKING:
@@ -59,7 +59,6 @@ def check_declared() -> Iterator[CheckMessage]:
             yield from _check_schedules(task)
     yield from _check_schedule_names()
     yield from _check_limits()
-    yield from _check_unique()
     yield from _check_followers()
     yield from _check_follower_options()
     yield from _check_loops()
@@ -177,22 +176,6 @@ def _check_limits() -> Iterator[CheckMessage]:
             hint="Define the limit once and use it in all these functions, or give each its own name.",
             id="dhara.E015",
         )
-
-
-def _check_unique() -> Iterator[CheckMessage]:
-    followers = {name for group in registry.followers.values() for name in group}  # they have a check of their own
-    for task in registry.importable():
-        unique = getattr(task, "unique", None)
-        if not unique or unique.arguments or task.module_path in followers:
-            continue
-        if names := [repr(each.name) for each in parameters_of(task) if each.kind not in VARIADIC]:
-            yield Warning(
-                f"{task.module_path} has Unique() without argument names, so calls with different arguments count as "
-                "duplicates, and only one of them runs.",
-                hint=f"Name the arguments that tell its tasks apart, as in Unique({', '.join(names)}). If any one call "
-                "is enough, silence this check.",
-                id="dhara.W026",
-            )
 
 
 def _followers_by_path() -> dict[str, dict[str, Task]]:

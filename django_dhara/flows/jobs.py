@@ -8,13 +8,21 @@ the changes.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.link_sql import DEAD, NOT_COMPLETED, OPEN
 from django_dhara.database.sql import Execute, array
-from django_dhara.encoding.stored_options import AS_JOB, AS_PART, CANCEL_MARK_SQL, REPLACED_PART, with_cancel_mark_sql
+from django_dhara.encoding.stored_options import (
+    AS_JOB,
+    AS_PART,
+    CANCEL_MARK_SQL,
+    IS_SHARED_SQL,
+    REPLACED_PART,
+    REVIVED,
+    with_cancel_mark_sql,
+)
 from django_dhara.flows.groups import find_ends, read_groups
 from django_dhara.lifecycle.resolve import COPY_OF
 from django_dhara.states import FINAL
@@ -35,6 +43,8 @@ class Member(NamedTuple):
     is_own: bool
     #: The tasks and sets that wait for it.
     owners: list[UUID] | None
+    #: Whether it is a unique task that a caller outside of any job has asked for too.
+    is_shared: bool
 
     @property
     def is_cancelable(self) -> bool:
@@ -82,7 +92,8 @@ WITH RECURSIVE node(id) AS (
         WHERE {NOT_COMPLETED} AND owner_id = node.id AND kind IN ('PART', 'CALL') OFFSET 0) AS link
 )
 SELECT node.id, link.parents, task.state, {_MARK}, task.cancel_requested_at IS NOT NULL,
-       (starts_with(task.idempotency_key, '{COPY_OF}') OR task.parent_id = ANY (link.parents)) IS TRUE, link.owners
+       (starts_with(task.idempotency_key, '{COPY_OF}') OR task.parent_id = ANY (link.parents)) IS TRUE, link.owners,
+       {IS_SHARED_SQL}
 FROM node CROSS JOIN LATERAL (SELECT * FROM dhara_task WHERE id = node.id OFFSET 0) AS task
 CROSS JOIN LATERAL (
     SELECT array_agg(owner_id) FILTER (WHERE kind <> 'AFTER') AS parents, array_agg(owner_id) AS owners
@@ -131,7 +142,9 @@ def find_own_parts(execute: Execute, job: Job, roots: Collection[UUID], parts: C
     rows = execute(_NEEDING_TASKS, {"id": array([*outside_owners])}) if outside_owners else ()
     needing_owners = {owner for owner, task, parent in rows if task not in members and parent not in members}
     shared = {
-        id_ for id_, each in members.items() if not (each.is_own and needing_owners.isdisjoint(each.owners or ()))
+        id_
+        for id_, each in members.items()
+        if each.is_shared or not (each.is_own and needing_owners.isdisjoint(each.owners or ()))
     }
     shared = shared.difference(roots)
     shared |= job.below(shared, lambda id_: id_ not in roots)
@@ -160,6 +173,22 @@ def find_late_parts(execute: Execute, owners: Collection[UUID | str], *, is_swee
     """Return the parts of those tasks that were canceled as a job, if the cancellation has not reached them."""
     rows = execute(_LATE_PARTS, {"id": array([*owners]), "is_sweep": is_sweep}) if owners else ()
     return [id_ for (id_,) in rows]
+
+
+_LOCK_PARTS = (
+    "/* dhara:lock_parts */ SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) FOR NO KEY UPDATE SKIP LOCKED"
+)
+_OF_REVIVED_JOB = f"""/* dhara:of_revived_job */
+SELECT part.id FROM dhara_task AS part WHERE id = ANY (%(id)s::uuid[])
+  AND (SELECT {_MARK} = '{REVIVED}' FROM dhara_task AS task WHERE id = part.parent_id)
+  AND EXISTS (SELECT FROM dhara_link WHERE upstream_id = part.id AND owner_id = part.parent_id OFFSET 0)
+"""
+
+
+def lock_late_parts(execute: Execute, parts: Sequence[UUID]) -> set[UUID]:
+    """Lock the available parts, and return those whose job has not been revived. A revival locks them too."""
+    locked = {id_ for (id_,) in execute(_LOCK_PARTS, {"id": array(parts)})}
+    return locked - {id_ for (id_,) in execute(_OF_REVIVED_JOB, {"id": array(parts)})}
 
 
 #: Two calls may both have read the key's owner, so the second one must find it released, too.

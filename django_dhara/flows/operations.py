@@ -24,7 +24,7 @@ from django_dhara.encoding.stored_options import CANCEL_MARK_SQL
 from django_dhara.flows.groups import form_group
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call
-from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, to_after
+from django_dhara.tasks.after import LINKED_LATER, After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_class, backend_of, get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many, to_task_id, validate_calls, with_upstreams
 from django_dhara.tasks.routing import route
@@ -87,22 +87,26 @@ def _enqueue_in_bulk(stages: list[list[Call]], database: str) -> Sequence[TaskRe
     dependent_calls = with_upstreams([call for stage in later_stages for call in stage], LINKED_LATER, None)
     results = enqueue_many(first_stage + dependent_calls)
     results_by_stage = [results[start:end] for start, end in pairwise(accumulate(map(len, nonempty_stages), initial=0))]
-    waiters = [
-        Waiter(result.id, upstreams)
-        for upstreams, stage in zip(map(to_after, results_by_stage), results_by_stage[1:], strict=False)
-        for result in stage
-        if not result.duplicate
-    ]
+    waiters, upstreams = [], to_after(results_by_stage[0])
+    for stage in results_by_stage[1:]:
+        waiters += [Waiter(result.id, upstreams) for result in stage if not result.duplicate]
+        upstreams = _after_stage(stage, upstreams)
     if waiters:
         link_new_tasks(database, waiters)
-    return results_by_stage[-1] if stages[-1] else EmptyStage(to_after(results_by_stage[-1]))
+    return results_by_stage[-1] if stages[-1] else EmptyStage(upstreams)
 
 
 def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
-    results = enqueue_many(stages[0])
+    upstreams = to_after(results := enqueue_many(stages[0]))
     for stage in stages[1:]:
-        results = enqueue_many(stage, after=results)
+        results = enqueue_many(stage, after=upstreams)
+        upstreams = _after_stage(results, upstreams)
     return results
+
+
+def _after_stage(results: Sequence[TaskResult], upstreams: After) -> After:
+    """Return what the next stage waits for. Duplicates do not wait for `upstreams`, so it may have to do so."""
+    return to_after([results, upstreams] if all(result.duplicate for result in results) else results)
 
 
 @blocking()

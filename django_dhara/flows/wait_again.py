@@ -33,11 +33,10 @@ WHERE id = ANY (ARRAY(
     WHERE is_waiter))
 RETURNING id
 """
-#: SQL condition: this task was also revived. The check relies on the fact that reviving a task sets its `run_at` to the
-#: time of that statement, or up to `spread` seconds later. A part of a job may keep a later time.
-_WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
-    %(since)s::timestamptz, (SELECT min(run_at) FROM dhara_task WHERE id = ANY (%(id)s::uuid[]))
-) AND statement_timestamp() + make_interval(secs => %(spread)s), false)"""
+#: SQL condition: this task was also revived. For earlier statements, the check relies on the fact that reviving a due
+#: task sets its `run_at` to the time of that statement, or up to `spread` seconds later.
+_WAS_REVIVED_TOO = """coalesce(id = ANY (%(id)s::uuid[])
+    OR run_at BETWEEN %(since)s::timestamptz AND statement_timestamp() + make_interval(secs => %(spread)s), false)"""
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:

@@ -17,6 +17,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.encoding.stored_options import (
     AS_PART,
     CANCEL_MARK_SQL,
+    IS_SHARED_SQL,
     REVIVED,
     RUN_NOW,
     with_cancel_mark_sql,
@@ -107,10 +108,13 @@ def _revived_metadata_sql(task: str) -> str:
     return _marked_sql(f"'{REVIVED}'", f"{CANCEL_MARK_SQL.format(task=task)} IS NOT NULL", task)
 
 
+#: A caller may have asked for a unique part since its job was read.
+_IS_CANCELABLE = f"""{_IS_UNFINISHED}
+    AND (%(mark)s::text IS DISTINCT FROM '{AS_PART}' OR NOT {IS_SHARED_SQL.replace("task.", "")})"""
 #: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
 #: instructs the task's worker to stop it.
 _CANCEL = f"""/* dhara:cancel */
-WITH {_held_cte(_IS_UNFINISHED, "id, state, worker_id, cancel_requested_at IS NULL AS is_new")},
+WITH {_held_cte(_IS_CANCELABLE, "id, state, worker_id, cancel_requested_at IS NULL AS is_new")},
 changed AS (
     UPDATE dhara_task AS task
     SET state = CASE held.state WHEN 'RUNNING' THEN task.state ELSE 'CANCELED' END,
@@ -137,13 +141,14 @@ _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDIN
 
 _WAITING_STATE = "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
-#: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts. A part
-#: of a canceled job keeps its delay if it has never run. A durable part may have missed its wake-up since.
+#: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts. Only a task
+#: that has never started keeps its start time: the delay of a retry is void, and a durable task may have missed its
+#: wake-up.
 _REVIVE = f"""/* dhara:revive */
 WITH {_held_cte(_IS_REVIVABLE)}{REOPEN}
 UPDATE dhara_task AS task
 SET state = {_WAITING_STATE}, finished_at = NULL, cancel_requested_at = NULL,
-    run_at = greatest(statement_timestamp(), CASE WHEN {_MARK} = '{AS_PART}' AND lease = 0 THEN run_at END),
+    run_at = greatest(statement_timestamp(), CASE WHEN started_at IS NULL THEN run_at END),
     metadata = {_revived_metadata_sql("task")},
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL,
     error_fingerprint = nullif(regexp_replace(error_fingerprint, '{EXPECTED}|{RESOLVED}', ''), ''),
@@ -163,12 +168,13 @@ FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.state IN ('PENDING', 'HE
 RETURNING task.id, '{MADE_DUE}', task.backend, task.queue
 """
 
-#: Tasks that expire soon are spread over the first half of the time that they have left.
+#: Tasks that expire soon are spread over the first half of the time that they have left. A revived task is
+#: never made due sooner.
 _SPREAD = """/* dhara:spread */
-UPDATE dhara_task AS task SET run_at = least(
+UPDATE dhara_task AS task SET run_at = greatest(CASE WHEN %(may_delay)s THEN run_at END, least(
     CASE WHEN NOT (%(may_delay)s OR (state = 'HELD' AND run_at <= statement_timestamp())) THEN run_at END,
     statement_timestamp() + (to_timestamp(%(end)s + (nr - 1) * %(gap)s) - statement_timestamp())
-        * least(1, abs(date_part('epoch', expires_at - statement_timestamp())) / 2 / %(seconds)s))
+        * least(1, abs(date_part('epoch', expires_at - statement_timestamp())) / 2 / %(seconds)s)))
 FROM unnest(%(id)s::uuid[]) WITH ORDINALITY AS given(id, nr) WHERE task.id = ANY (ARRAY[given.id])
 """
 

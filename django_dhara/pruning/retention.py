@@ -15,6 +15,7 @@ from django_dhara.database.link_sql import IS_NEEDED, OPEN, has_link
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import private, stored_options
 from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.seals import SEAL_BYTES
 from django_dhara.models.logs import IS_WARNING
 from django_dhara.models.retention import HAS_OWN_RETENTION, KEEP_SECONDS, KEPT_UNTIL, SECTION
 from django_dhara.pruning.cleanup import delete_steps_and_logs
@@ -128,7 +129,7 @@ _ERASED_OPTIONS = (
 )
 _KEEPS_ARGUMENTS = f"""((
     starts_with(function, '{private.MAIL_TASKS}') AND metadata -> '{private.KEEPS_ARGUMENTS}' = 'true') IS TRUE)"""
-#: Erases the data of tasks. This includes the payload hash, from which short arguments could be guessed, and error
+#: Erases the data of tasks. This includes a plain payload hash, from which arguments could be guessed, and error
 #: messages, which often quote the arguments. `reason` marks the result as erased, unless the task returned None: in
 #: that case the result is still available.
 _ERASE = f"""{LOCK_IF_UNCHANGED.format(verb="erase")},
@@ -136,7 +137,8 @@ erased AS (
     UPDATE dhara_task
     SET payload = CASE WHEN {_KEEPS_ARGUMENTS} THEN payload - '{private.KEY}'
                        ELSE '{stored_options.ERASED_PAYLOAD}' END,
-        payload_hash = NULL, line = NULL, result = NULL, progress = NULL, checkpoint = NULL,
+        payload_hash = CASE WHEN length(payload_hash) = {SEAL_BYTES} THEN payload_hash END,
+        line = NULL, result = NULL, progress = NULL, checkpoint = NULL,
         reason = CASE WHEN result <> 'null' OR reason IS NOT NULL THEN '{ERASED}' END,
         metadata = jsonb_set(metadata, ARRAY['{OPTIONS_KEY}'],
                              ((metadata -> '{OPTIONS_KEY}') - '{{{_ERASED_OPTIONS}}}'::text[])

@@ -17,6 +17,7 @@ from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.stored_options import CORRECTIONS
 from django_dhara.errors import StepError
 from django_dhara.flows.follow_up import follow_up
+from django_dhara.flows.groups import as_parts
 from django_dhara.flows.link_tasks import check_upstreams_on_commit, waits_for_task
 from django_dhara.flows.links import mark
 from django_dhara.flows.waits import step_id_sql
@@ -71,7 +72,7 @@ def start(backend: Backend, task: UUID, name: str, calls: Sequence[Call]) -> lis
         StepError: the task and one of the calls would wait for each other.
     """
     database = backend.settings.database
-    execute, results = sql.on(database), backend.enqueue_many(calls)
+    execute, results = sql.on(database), backend.enqueue_many(as_parts(calls))
     ids = list(dict.fromkeys(result.id for result in results))
     pin(database, [result.id for result in results if result.duplicate])
     if waits_for_task(execute, ids, task):

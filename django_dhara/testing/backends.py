@@ -322,6 +322,7 @@ class MemoryBackend(QueueBackend):
         if row.unique is not None and (existing := self._find_twin(row, row.unique)) is not None:
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
+                row.metadata = graph.in_group_of(existing.metadata, row.metadata)
                 _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)
             return existing, False
         entry = _new_entry(self.alias, row)
@@ -441,12 +442,15 @@ def _find_upstreams(ids: Sequence[str]) -> list[Entry]:
 def _merge_duplicate(existing: Entry, duplicate: Entry, unique: Unique) -> None:
     """Merge a duplicate call into the waiting task.
 
-    The task keeps the later of the two expiry times. With `replace`, it also takes the new call's arguments and due
-    time.
+    The task keeps the later expiry time and the earlier due time. With `replace`, it takes the new call's arguments and
+    due time instead.
     """
     expires_at = existing.expires_at and duplicate.expires_at and max(existing.expires_at, duplicate.expires_at)
+    earlier = min(existing.run_at, duplicate.run_at)
     if unique.replace:
         _copy_call_values(existing, duplicate)
+    if not unique.replace or duplicate.run_at <= timezone.now():
+        existing.run_at = earlier
     if unique.max_wait is not None:
         existing.run_at = min(existing.run_at, existing.claim.enqueued_at + timedelta(seconds=unique.max_wait))
     existing.expires_at = expires_at
@@ -509,7 +513,7 @@ def _new_entry(alias: str, row: Row) -> Entry:
     values |= {"enqueued_at": now, "cancel_requested": False}
     run_at: datetime = row.task.run_after or now + timedelta(seconds=row.delay_seconds or 0)
     claim = Claim(**{**values, "run_at": run_at})
-    entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)
+    entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.stored_hash, run_at, row.twin_key)
     entry.state, entry.awaits, entry.inputs = row.state, row.awaits, row.inputs
     entry.after = _find_upstreams([*row.inputs, *(row.after.ids() if row.after else ())])
     if row.awaits == "dead":

@@ -51,7 +51,7 @@ def _erase(entry: Entry) -> None:
     if not (metadata.get(private.KEEPS_ARGUMENTS) is True and entry.claim.function.startswith(private.MAIL_TASKS)):
         entry.args, entry.kwargs, entry.is_erased = [], {}, True
         entry.warnings = tuple(warning._replace(message="") for warning in entry.warnings)
-    entry.payload_hash, entry.progress, entry.outcome = None, None, Completed("null")
+    entry.progress, entry.outcome = None, Completed("null")
     entry.steps.clear()
     entry.history = [(error_class, "", worker) for error_class, _, worker in entry.history]
     entry.claim = replace(entry.claim, payload=stored_options.ERASED_PAYLOAD, checkpoint=None, history=None, line=None)

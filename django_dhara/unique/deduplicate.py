@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_dhara.database import sql
+from django_dhara.encoding.stored_options import PREDECESSOR, with_options
 from django_dhara.models import Task
 from django_dhara.results import read_results
 from django_dhara.signals import current_task
+from django_dhara.tasks.backends import backend_of, wake_at_commit
 from django_dhara.tasks.rows import NewTask, Row, new_task
 from django_dhara.unique import keys
 
@@ -58,11 +60,15 @@ def find_existing(
     existing_ids = _find_by_earlier_keys(execute, calls, new_task)
     remaining_calls = {key: _choose_call(calls[key]) for key in sorted(calls.keys() - existing_ids.keys())}
     while remaining_calls:
-        candidates = keys.find(execute, current_task.get(), [keys.lookup_key(row) for row in remaining_calls.values()])
+        lookups = [keys.lookup_keys(row)[0] for row in remaining_calls.values()]
+        candidates = keys.find(execute, current_task.get(), lookups)
         for key, candidate in sorted(candidates.items()):  # always lock in sorted order, to avoid deadlocks
             if _merge_into_existing(execute, candidate, calls[key], new_task):
                 existing_ids[key] = candidate.task
                 del remaining_calls[key]
+            elif candidate.is_waiting:
+                row = remaining_calls[key]
+                row.metadata = with_options(row.metadata, {PREDECESSOR: candidate.task.hex})
         assignments = [
             keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in remaining_calls.items()
         ]
@@ -76,16 +82,16 @@ def _find_by_earlier_keys(
 ) -> dict[bytes, UUID]:
     """Like `find_existing()`, for tasks from before a rename or a scope. No new task gets one of their keys."""
     rows = {key: _choose_call(equal_calls) for key, equal_calls in calls.items() if equal_calls[0].earlier_twin_keys}
-    lookups = {earlier: keys.lookup_key(row)[1] for row in rows.values() for earlier in row.earlier_twin_keys}
+    lookups = {lookup.key: lookup for row in rows.values() for lookup in keys.lookup_keys(row)[1:]}
     # Look without a lock first, because it would keep the task of another scope from starting.
-    candidates = keys.find(execute, current_task.get(), [*lookups.items()], lock=False) if lookups else {}
+    candidates = keys.find(execute, current_task.get(), [*lookups.values()], lock=False) if lookups else {}
     matches = {
         earlier: key
         for key, row in rows.items()
         for earlier in row.earlier_twin_keys
         if earlier in candidates and _is_duplicate(row, candidates[earlier])
     }
-    locked = keys.find(execute, current_task.get(), [(each, lookups[each]) for each in matches]) if matches else {}
+    locked = keys.find(execute, current_task.get(), [lookups[each] for each in matches]) if matches else {}
     return {
         matches[earlier]: candidate.task
         for earlier, candidate in sorted(locked.items())
@@ -102,26 +108,30 @@ def _merge_into_existing(
 ) -> bool:
     """Merge duplicate calls into a waiting task. Returns False if they are not, or no longer, its duplicates.
 
-    A task that had already started is left unchanged.
+    A task that had already started keeps its arguments and its times.
     """
-    if not _is_duplicate(equal_calls[0], existing_task):
-        return False
-    if not existing_task.is_waiting:
-        return True
-    if existing_task.expires and not keys.extend_expiry(execute, existing_task.task, [*map(new_task, equal_calls)]):
-        return False
     row = _choose_call(equal_calls)
-    if row.unique is None or not row.unique.replace:
+    if not (_is_duplicate(row, existing_task) and keys.join(execute, existing_task, equal_calls, new_task)):
+        return False
+    if any(existing_task.is_due_after(new_task(call)) for call in equal_calls):
+        wake_at_commit(backend_of(row.task).settings.database, row.task.backend, existing_task.queue)
+    if not (existing_task.is_waiting and row.unique and row.unique.replace):
         return True
     return keys.replace(execute, existing_task.task, new_task(row), row.unique.max_wait)
 
 
-def extend_new_expiries(execute: sql.Execute, rows: Sequence[Row]) -> None:
-    """After a bulk insert, give each new unique task the latest expiry of all the calls that were merged into it."""
+def merge_new_times(execute: sql.Execute, rows: Sequence[Row]) -> None:
+    """After a bulk insert, give each new unique task the times that suit all the calls that were merged into it."""
     for equal_calls in group_by_unique_key(rows).values():
         row = _choose_call(equal_calls)
-        if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal_calls):
-            keys.extend_expiry(execute, UUID(row.id), [*map(new_task, equal_calls)])
+        if (
+            row.enqueued_at
+            and len({(call.expires, call.task.run_after, call.delay_seconds) for call in equal_calls}) > 1
+        ):
+            calls, own = [*map(new_task, equal_calls)], new_task(row)
+            if row.replaces:
+                calls = [call._replace(run_at=own.run_at, delay=own.delay) for call in calls]
+            keys.merge_times(execute, UUID(row.id), calls)
 
 
 def _set_duplicate_results(database: str, rows: Sequence[Row], existing_ids: dict[bytes, UUID]) -> None:

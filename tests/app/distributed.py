@@ -49,7 +49,7 @@ def limited(owner):
     write(owner)
 
 
-@task(unique=Unique())
+@task(unique=Unique(compare="none"))
 def unique():
     write("unique")
 

@@ -7,7 +7,7 @@ import django
 import pytest
 from django.utils import timezone
 
-from django_dhara import Limit, Rate, Unique, every
+from django_dhara import Limit, Rate, every
 from django_dhara.checks import settings as checks
 from django_dhara.events import topics
 from django_dhara.events.topics import on
@@ -177,9 +177,3 @@ def test_warns_about_a_misleading_cron_line():
 def test_reports_a_time_that_is_read_from_the_clock(option, make, ids):
     task(schedule=every(hours=1, **{option: make()}))(first)
     assert [(id_, f"The {option} of" in text) for id_, text in found()] == [(id_, True) for id_ in ids]
-
-
-@pytest.mark.parametrize(("unique", "ids"), [(Unique(), ["dhara.W026"]), (Unique("order_id"), [])])
-def test_unique_must_name_an_argument_if_the_function_has_any(unique, ids):
-    task(unique=unique)(first)
-    assert [id_ for id_, _ in found()] == ids

@@ -144,7 +144,7 @@ def test_tasks_of_different_tenants_share_a_connection(shop, max_age):
 FOLLOWER = """
 from django_dhara import Unique, on
 
-keyed, unique = plain.using(idempotency_key="may"), plain.using(unique=Unique())
+keyed, unique = plain.using(idempotency_key="may"), plain.using(unique=Unique(compare="none"))
 
 @on(plain, "succeeded")
 def follower(result):

@@ -94,7 +94,7 @@ def test_a_locale_keeps_the_fast_paths():
     assert [result[0] for result in results()] == ["de"] * 3
 
 
-@pytest.mark.parametrize("option", [{"idempotency_key": "may"}, {"unique": Unique()}])
+@pytest.mark.parametrize("option", [{"idempotency_key": "may"}, {"unique": Unique(compare="none")}])
 def test_a_locale_is_not_part_of_a_key(option):
     first = show.using(**option).enqueue()
     with translation.override("de"):

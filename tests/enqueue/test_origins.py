@@ -123,7 +123,7 @@ SHARED = {
 OPTIONS = {
     **{f"@task {name}": Option(holds, task={name: value}) for name, (value, holds) in SHARED.items()},
     **{f"using {name}": Option(holds, using={name: value}.copy) for name, (value, holds) in SHARED.items()},
-    "@task unique": Option(lambda rows: len(rows) == 1, task={"unique": Unique()}, calls=2),
+    "@task unique": Option(lambda rows: len(rows) == 1, task={"unique": Unique(compare="none")}, calls=2),
     "@task limits": Option(
         newest(lambda row: (row.state, row.line) == ("HELD", "pdf\n")), task={"limits": Limit(1, name="pdf")}
     ),
@@ -136,7 +136,7 @@ OPTIONS = {
     "@task backoff": Option(of_function(lambda f: f.backoff is backoff), task={"backoff": backoff}),
     "@task takes_context": Option(of_function(lambda f: f.takes_context), task={"takes_context": True}),
     "@task schedule": Option(of_function(lambda f: f.schedule), task={"schedule": every(hours=1, overlap="allow")}),
-    "using unique": Option(lambda rows: len(rows) == 1, using={"unique": Unique()}.copy, calls=2),
+    "using unique": Option(lambda rows: len(rows) == 1, using={"unique": Unique(compare="none")}.copy, calls=2),
     "using idempotency_key": Option(lambda rows: len(rows) == 1, using={"idempotency_key": "k"}.copy, calls=2),
     "using metadata": Option(newest(lambda row: (row.metadata or {}).get("a") == 1), using={"metadata": {"a": 1}}.copy),
     "using run_after": Option(newest(lambda row: row.run_at - row.enqueued_at == HOUR), using={"run_after": HOUR}.copy),
@@ -158,7 +158,7 @@ OPTIONS = {
         ("HOOKS key_scope", "HOOKS scope_of"),
         Option(
             lambda rows: len({(row.metadata or {}).get("tenant") for row in rows}) == 2,
-            task={"unique": Unique()},
+            task={"unique": Unique(compare="none")},
             settings={"HOOKS": [f"{__name__}.NewTenant"]},
             calls=2,
         ),

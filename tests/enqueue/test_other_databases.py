@@ -70,7 +70,7 @@ def action(_):
 CALLS = {
     "enqueue": lambda _: add.enqueue(1),
     "key": lambda _: add.using(idempotency_key="k").enqueue(1),
-    "unique": lambda _: add.using(unique=dhara.Unique()).enqueue(1),
+    "unique": lambda _: add.using(unique=dhara.Unique(compare="none")).enqueue(1),
     "bulk": lambda _: dhara.enqueue_many([add.bind(1), add.bind(2)]),
     "chain": lambda _: dhara.chain(add.bind(1), add.bind(2)),
     "batch": lambda _: dhara.batch([add.bind(1)], then=add.bind(2)),

@@ -184,7 +184,7 @@ def test_a_chain_waits_for_steps_that_exist_already_and_for_further_upstreams():
     assert [each.return_value for each in run_all(queues=["default"])] == ["paid", 1]
     assert not Link.objects.filter(owner_id=existing.id).exists()
     assert [each.return_value for each in run_all()] == [None, 2, *[3] * 12, 4]
-    assert after_all.flow.counts()["COMPLETED"] == 16
+    assert after_all.flow.counts()["COMPLETED"] == 17
 
 
 def test_empty_steps_keep_the_order():
@@ -411,7 +411,7 @@ def test_a_member_that_exists_already_is_waited_for():
 def test_a_task_that_has_not_started_in_time_is_canceled(function, caplog):
     result = function.using(expires=timedelta(hours=1)).enqueue(1)
     after = echo.enqueue(result)
-    Task.objects.filter(id=result.id).update(expires_at=ago(1))
+    Task.objects.filter(id=result.id).update(expires_at=ago(1), run_at=ago(2))
     assert run_all() == []
     assert (states(result, after), result.reason, result.started_at) == (["CANCELED"] * 2, EXPIRED, None)
     assert "ERROR" not in caplog.text
@@ -436,7 +436,7 @@ def test_a_retry_that_has_waited_beyond_the_expiry_does_not_start():
         (lambda: echo.using(when="failed"), "not 'failed'"),
         (lambda: echo.using(when="dead").enqueue(), "requires after="),
         (lambda: echo.using(after=uuid4()).enqueue(), "Cannot wait for task"),
-        (lambda: echo.using(after=uuid4(), unique=Unique()).enqueue(), "unique task cannot wait"),
+        (lambda: echo.using(after=uuid4(), unique=Unique(compare="none")).enqueue(), "unique task cannot wait"),
         (lambda: echo.using(expires="60"), "not '60'"),
         (lambda: echo.using(expires=datetime(2030, 1, 1)), "aware"),
         (lambda: echo.using(expires=timedelta(1), run_after=timedelta(2)), "must exceed run_after"),

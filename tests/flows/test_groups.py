@@ -3,7 +3,7 @@
 import pytest
 from django.db import transaction
 
-from django_dhara import Discard, batch, cancel, chain, task
+from django_dhara import Discard, Unique, batch, cancel, chain, task
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.models import Task
 from django_dhara.testing import run_all
@@ -126,3 +126,24 @@ def test_wait_goes_on_if_the_closing_task_tolerates_a_death(frozen_clock, either
     run()
     with pytest.raises(WaitTimeout):
         closing.wait(0)
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize("duplicates", [1, 2])
+def test_the_end_of_a_chain_waits_for_the_stage_before_a_duplicate(either_backend, has_run, duplicates):
+    keyed = works.using(idempotency_key="old")
+    keyed.enqueue()
+    if has_run:
+        run_all()
+    last = chain(works.using(run_after=600).bind(), *[keyed.bind()] * duplicates, works.bind())
+    assert len(run_all()) == (not has_run)
+    assert [result.id for result in run_all(include_scheduled=True)][1:] == [last.id]
+
+
+def test_a_replaced_task_stays_in_its_chain(either_backend):
+    latest = dies.using(unique=Unique(compare="none", replace=True))
+    handler = works.using(after=(job := chain(latest.bind(), works.bind())), when="dead").enqueue()
+    latest.enqueue()
+    later_handler = works.using(after=job, when="dead").enqueue()
+    run_all(raise_errors=False)
+    assert states(handler, later_handler) == ["COMPLETED"] * 2

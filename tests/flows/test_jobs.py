@@ -3,25 +3,27 @@
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from uuid import UUID
 
 import pytest
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import batch, cancel, chain, enqueue_many, revive
+from django_dhara import Unique, batch, cancel, chain, enqueue_many, revive, task
 from django_dhara.compat import task_backends
 from django_dhara.errors import KeyCanceled
 from django_dhara.flows import sweep
 from django_dhara.flows.advance import Advance
+from django_dhara.flows.release import release
 from django_dhara.models import Task
 from django_dhara.operate import jobs, tasks
 from django_dhara.states import WITH_JOB
 from django_dhara.testing import run_all, run_one
 from tests.app import jobs as app
 from tests.app.jobs import calls_parts, part, split
-from tests.support.flows import claim, do, end, here, now, states
-from tests.support.polling import until
+from tests.support.flows import claim, do, end, here, now, settle, states
+from tests.support.polling import TIMEOUT, until
 from tests.support.servers import crew, database  # noqa: F401
 
 pytestmark = [pytest.mark.usefixtures("commits"), pytest.mark.oldest]
@@ -302,6 +304,160 @@ def test_a_locked_part_is_canceled_once_it_is_free(sessions):
         assert count() == {"PENDING": 1, "CANCELED": 2}
         other.connection.execute("ROLLBACK")
     assert count() == {"CANCELED": 3}
+
+
+@task(unique=Unique("name"))
+def once(name):
+    pass
+
+
+@task(unique=Unique("name", replace=True))
+def latest(name):
+    pass
+
+
+@task(takes_context=True)
+def uses(context, how):
+    context.add(once.bind(1)) if how == "add" else context.run("once", once.bind(1))
+
+
+def a_job_with(how, function=once):
+    if how == "chain":
+        return chain(function.bind(1), part.bind())
+    if how == "batch":
+        return batch([function.bind(1), *[part.bind()] * 11], then=part.bind())
+    job = uses.using(priority=9).enqueue(how)
+    run_one()
+    return job
+
+
+UNIQUE_PARTS = [("chain", once), ("chain", latest), ("batch", once), ("add", once), ("run", once)]
+
+
+@pytest.mark.parametrize(("how", "function"), UNIQUE_PARTS)
+@pytest.mark.parametrize("is_asked_for", ["before", "after", "never"])
+def test_a_unique_part_goes_on_if_another_caller_has_asked_for_it(how, function, is_asked_for):
+    if is_asked_for == "before":
+        function.enqueue(1)
+    job = a_job_with(how, function)
+    if is_asked_for == "after":
+        function.enqueue(1), function.enqueue(1)
+    cancel(job)
+    assert count(function) == {"CANCELED" if is_asked_for == "never" else "PENDING": 1}
+    assert set(count()) <= {"CANCELED"}
+
+
+@pytest.mark.parametrize("how", ["add", "run"])
+def test_a_unique_part_of_two_jobs_is_canceled_with_the_second(how):
+    first, second = a_job_with(how), a_job_with(how)
+    cancel(first)
+    assert count(once) == {"PENDING": 1}
+    assert (cancel(second), count(once)) == ("canceled", {"CANCELED": 1})
+
+
+def test_a_shared_unique_part_is_only_canceled_by_itself():
+    job, asked = a_job_with("chain"), once.enqueue(1)
+    assert (cancel(job, subtasks=False), states(asked)) == ("canceled", ["PENDING"])
+    assert cancel(asked) == "canceled"
+
+
+def test_a_running_unique_part_goes_on_for_a_call_that_it_has_taken():
+    until_ended = once.using(unique=Unique("name", until="ended"))
+    job, _ = a_job_with("chain", until_ended), claim()
+    asked = until_ended.enqueue(1)
+    assert (asked.duplicate, cancel(job)) == (True, "canceled")
+    assert Task.objects.get(id=asked.id).cancel_requested_at is None
+
+
+def test_a_unique_part_goes_on_if_it_is_asked_for_during_the_cancellation(monkeypatch):
+    job, find_own_parts = a_job_with("chain"), jobs.find_own_parts
+
+    def ask_in_between(*arguments):
+        monkeypatch.undo()
+        elsewhere(once.enqueue, 1)
+        return find_own_parts(*arguments)
+
+    monkeypatch.setattr(jobs, "find_own_parts", ask_in_between)
+    cancel(job)
+    assert count(once) == {"PENDING": 1}
+
+
+def a_job_that_has_just_stopped():
+    """Return a canceled job whose last part has ended, and the tasks after it, which no worker has canceled yet."""
+    job = split.enqueue(1)
+    later = [first := part.using(after=job).enqueue(), part.using(after=first).enqueue()]
+    later.append(part.using(after=job, when="dead").enqueue())
+    run_one()
+    [running] = claim()
+    cancel(job), settle([running], "fail")
+    return job, later, Advance([running.id])
+
+
+@pytest.mark.parametrize("statements", [pytest.param(number, marks=pytest.mark.thorough) for number in range(6)] + [9])
+@pytest.mark.parametrize("when", ["before", "after the first look", "before the commit", "after"])
+def test_a_revived_job_is_whole_whenever_a_worker_passes_on_the_cancellation(monkeypatch, when, statements):
+    job, later, advance = a_job_that_has_just_stopped()
+    lock_tasks = jobs.lock_tasks
+
+    def work(moment):
+        for _ in range(statements if moment == when else 0):
+            if advance:
+                elsewhere(advance.step, here)
+
+    monkeypatch.setattr(jobs, "lock_tasks", lambda *args: work("after the first look") or lock_tasks(*args))
+    work("before")
+    with transaction.atomic():
+        assert revive(job)
+        work("before the commit")
+    work("after")
+    advance.run(here)
+    assert states(*later) == ["HELD"] * 3
+    run_all()
+    assert states(*later) == ["COMPLETED", "COMPLETED", "CANCELED"]
+
+
+def test_a_statement_that_began_before_the_revival_cancels_nothing_after_it(sessions):
+    job, [waiter, *_], advance = a_job_that_has_just_stopped()
+    while not advance.waiters:
+        advance.step(here)
+    worker, gate = sessions(2)
+    worker.holds = True
+    with gate.gate():
+        released = worker.start(release, [UUID(waiter.id)])
+        until(lambda: here("SELECT true FROM pg_locks WHERE pid = %(pid)s AND NOT granted", {"pid": worker.pid}))
+        assert revive(job)
+    assert (released.result(TIMEOUT), states(waiter)) == ([], ["HELD"])
+
+
+def test_a_job_that_ends_during_its_revival_is_not_revived_without_its_parts(monkeypatch):
+    job, [run] = part.enqueue(), claim()
+    add(run, part.bind()), cancel(job)
+    revive_all = jobs.transitions.revive_all
+
+    def end_first(*args, **kwargs):
+        elsewhere(settle, [run], "fail")
+        return revive_all(*args, **kwargs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(jobs.transitions, "revive_all", end_first)
+        assert (revive(job), count()) == (False, {"CANCELED": 2})
+    assert (revive(job), count()) == (True, {"PENDING": 2})
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_late_part_that_the_sweep_has_found_goes_on_if_its_job_is_revived(monkeypatch, is_committed):
+    job, [run] = part.enqueue(), claim()
+    with monkeypatch.context() as patch, transaction.atomic():
+        patch.setattr(tasks, "_follow_up_at_commit", lambda *args: None)  # as if the process had died
+        cancel(job)
+        [late] = elsewhere(add, run, part.bind())
+    end([run], "fail")
+    cancel_late = partial(tasks.cancel_late_parts, "default", (), find_by_sweep(), may_wait=False)
+    with transaction.atomic():
+        assert revive(job)
+        is_committed or elsewhere(cancel_late)
+    cancel_late()
+    assert states(late) == ["PENDING"]
 
 
 def find_by_sweep():

@@ -13,6 +13,7 @@ from django.urls import reverse
 
 from django_dhara import Discard, Unique, cancel, revive, run_now, task
 from django_dhara.compat import InvalidTask, task_backends
+from django_dhara.encoding.seals import SEAL_BYTES
 from django_dhara.errors import ResultErased
 from django_dhara.maintenance.pruner import Pruner, TaskPruningJob
 from django_dhara.maintenance.retention import Eraser
@@ -148,7 +149,7 @@ def test_the_index_accepts_the_metadata_of_other_programs(metadata):
 
 
 def test_the_options_survive_every_change_of_a_task():
-    unique = use.using(keep=DAY, erase=True, unique=Unique(replace=True), run_after=timedelta(hours=1))
+    unique = use.using(keep=DAY, erase=True, unique=Unique(compare="none", replace=True), run_after=timedelta(hours=1))
     unique.enqueue(1)
     result = unique.enqueue(1)
     run_now(result)
@@ -195,7 +196,7 @@ def test_a_worker_erases_once_in_each_sweep_interval(monkeypatch):
 
 
 def test_a_replaced_call_is_remembered_for_as_long_as_it_is_kept():
-    use.using(keep=timedelta(days=400), unique=Unique(replace=True)).enqueue(1)
+    use.using(keep=timedelta(days=400), unique=Unique(compare="none", replace=True)).enqueue(1)
     run_all()
     assert UniqueStart.objects.get().kept_until - Task.objects.get().enqueued_at > timedelta(days=399)
 
@@ -252,7 +253,7 @@ def test_erasing_leaves_no_data_in_the_row_or_its_attempts():
     [row], [attempt] = Task.objects.values(), Attempt.objects.values()
     assert not [word for word in (SECRET, str(user), "uuid") if word in f"{row} {attempt}"]
     assert row["metadata"] == {"mine": 1, "dhara.options": {"keep": DAY, "erased": True}}
-    assert (row["payload_hash"], attempt["error_class"]) == (None, "builtins.ValueError")
+    assert (len(row["payload_hash"]), attempt["error_class"]) == (SEAL_BYTES, "builtins.ValueError")
     assert (loaded(result).task.keep, loaded(result).task.erase) == (DAY, True)
 
 

@@ -19,7 +19,7 @@ def _either(request, db):
         request.getfixturevalue("dhara_manual")
 
 
-@task(unique=Unique())
+@task(unique=Unique(compare="none"))
 def refresh():
     pass
 

@@ -20,7 +20,7 @@ def _scoped(db, settings):
     settings.TASKS = tasks_with_hook()
 
 
-@task(unique=Unique())
+@task(unique=Unique(compare="none"))
 def bill():
     return [current.get(), translation.get_language()]
 

@@ -268,6 +268,12 @@ def test_a_slot_is_skipped_while_an_equal_unique_task_is_waiting(frozen_clock, h
     assert once.enqueue(1).id == str(Task.objects.get(state="PENDING").id)
 
 
+def test_a_slot_makes_an_equal_unique_task_due(frozen_clock, hourly):
+    once.using(run_after=24 * HOUR).enqueue(1)
+    assert run(hourly(once.bind(1)).next_slot) == []
+    assert Task.objects.ready().count() == 1
+
+
 @task(unique=Unique(until="ended"))
 def alone():
     return None

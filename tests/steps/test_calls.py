@@ -326,7 +326,7 @@ def test_a_task_that_has_started_does_not_expire():
     assert outcome(result) is None
 
 
-@task(takes_context=True, unique=Unique(until="ended"))
+@task(takes_context=True, unique=Unique(compare="none", until="ended"))
 def only_one(context):
     context.sleep("pause", 3600)
 

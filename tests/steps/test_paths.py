@@ -307,7 +307,7 @@ def test_a_caller_does_not_go_on_with_a_value_that_was_corrected_in_its_called_t
     assert work_and_wait(result) == 0.5
 
 
-@pytest.mark.parametrize("function", [limited, scripted.using(unique=Unique(replace=True))])
+@pytest.mark.parametrize("function", [limited, scripted.using(unique=Unique(compare="none", replace=True))])
 @pytest.mark.parametrize(("seconds", "runs"), [([10, 10, 10], 1), ([30, 30, 30], 3), ([10] * 5, 2)])
 def test_a_task_that_excludes_others_stays_in_its_run_while_its_steps_fit(monkeypatch, function, seconds, runs):
     def body(context):
@@ -329,7 +329,7 @@ def test_a_task_that_excludes_others_keeps_time_for_its_longest_step_and_a_third
 
     used = Counter()
     monkeypatch.setattr(Run, "seconds", property(lambda run: used[run.claim.lease]))
-    function = scripted.using(unique=Unique(replace=True), timeout=1)
+    function = scripted.using(unique=Unique(compare="none", replace=True), timeout=1)
     result = enqueue(lambda context: [context.step(name, partial(take, context.lease)) for name in "ab"], function)
     work()
     assert outcome(result) == leases

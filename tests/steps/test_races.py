@@ -447,7 +447,7 @@ def test_a_function_that_swallows_its_suspension_does_not_complete(guard):
         assert runs.finish(body) == "PENDING"
 
 
-@task(takes_context=True, unique=Unique())
+@task(takes_context=True, unique=Unique(compare="none"))
 def reindex(context):
     context.step("read", note("read"))
     context.sleep("pause", 3600)

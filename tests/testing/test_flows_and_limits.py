@@ -126,7 +126,7 @@ def test_chains_batches_and_parts_are_enqueued_whole_or_not_at_all():
 
 @only("real", "Manual")
 def test_a_chain_that_fails_replaces_no_unique_task():
-    debounced = echo.using(unique=Unique(replace=True))
+    debounced = echo.using(unique=Unique(compare="none", replace=True))
     debounced.enqueue("kept")
     with pytest.raises(ArgumentsError):
         chain(debounced.bind("lost"), echo.bind(1, 2))

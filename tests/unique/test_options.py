@@ -77,6 +77,58 @@ def test_a_duplicate_keeps_the_later_expiry_or_none_if_either_call_has_none(
     assert (one.id, expiry(one)) == (other.id, minutes)
 
 
+@pytest.mark.parametrize("in_one_bulk", [False, True])
+@pytest.mark.parametrize(
+    ("function", "first", "second", "minutes"),
+    [
+        (index, DAY, None, 0),
+        (index, None, DAY, 0),
+        (index, DAY, "a time", 60),
+        (index, HOUR, DAY, 60),
+        (export, HOUR, DAY, 1440),
+        (export, None, HOUR, 60),
+        (export, DAY, None, 0),
+    ],
+)
+def test_the_earlier_start_wins_unless_the_call_replaces(any_backend, function, in_one_bulk, first, second, minutes):
+    now = timezone.now()
+    calls = [function.using(run_after=now + HOUR if each == "a time" else each).bind(7) for each in (first, second)]
+    one, other = enqueue_many(calls) if in_one_bulk else [enqueue_many([call])[0] for call in calls]
+    backend = one.task.get_backend()
+    found = backend.memory.find(one.id) if hasattr(backend, "memory") else Task.objects.get()
+    assert (one.id, (found.run_at - now + MINUTE) // (10 * MINUTE) * 10) == (other.id, minutes)
+
+
+def test_workers_are_woken_only_if_the_task_is_due_sooner(commits, monkeypatch):
+    woken = []
+    monkeypatch.setattr("django_dhara.tasks.backends.wake", lambda *arguments: woken.append(arguments[-1]))
+    index.using(run_after=DAY, queue_name="mail").enqueue(7)
+    index.enqueue(7), index.enqueue(7)
+    assert woken == ["mail"]
+
+
+@task(unique=Unique(compare="all"), takes_context=True)
+def compares_all(context, product, language="en", *more, **named):
+    pass
+
+
+@task(unique=Unique(), takes_context=True)
+def takes_nothing(context):
+    pass
+
+
+def test_all_arguments_are_compared_however_they_are_passed(any_backend):
+    bind = compares_all.bind
+    calls = [bind(1), bind(2), bind(1, "de"), bind(1, "en", 3), bind(1, a=HOUR, b=2), bind(1, a=DAY, b=2)]
+    assert not any(result.duplicate for result in enqueue_many(calls))
+    equal_calls = [bind(product=1, language="en"), bind(1, "en", 3), bind(1, b=2, a=HOUR)]
+    assert all(result.duplicate for result in enqueue_many(equal_calls))
+
+
+def test_a_function_without_parameters_needs_no_choice(any_backend):
+    assert takes_nothing.enqueue().id == takes_nothing.enqueue().id
+
+
 def test_a_key_lives_as_long_as_its_task_waits(db):
     waiting = index.using(run_after=timezone.now() + 30 * DAY).enqueue(7)
     cancel(index.enqueue(8))

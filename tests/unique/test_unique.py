@@ -1,6 +1,6 @@
 """Unique tasks: at most one is waiting, and no change is missed."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from threading import Thread
 
@@ -11,9 +11,9 @@ from django_dhara import Limit, Unique, cancel, enqueue_many, lifecycle, revive,
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.lifecycle import QueueSelection, claim
-from django_dhara.models import Task, UniqueKey
+from django_dhara.models import Task
 from django_dhara.operate.tasks import change
-from django_dhara.testing import run_all
+from django_dhara.testing import run_all, run_one
 from tests.app import limited
 from tests.app.models import Note
 from tests.support.limits import taken
@@ -29,7 +29,7 @@ def reindex(product_id, reason=""):
     return product_id
 
 
-@task(unique=Unique(until="ended"))
+@task(unique=Unique(compare="none", until="ended"))
 def rebuild(*anything):
     HELD.get("during", lambda: None)()
 
@@ -235,7 +235,65 @@ def test_an_overdue_task_is_no_longer_locked_by_duplicate_calls(sessions):
         second = reindex.enqueue(7)
         assert second.id != first.id
         assert [str(claimed.id) for claimed in other.start(take).result(TIMEOUT)] == [first.id]
-    assert UniqueKey.objects.get().patience == 20.0
+
+
+@pytest.mark.parametrize("call", [reindex.bind(7), export.bind(7, version=1)], ids=["", "replace"])
+def test_a_busy_task_is_ten_seconds_late_at_most_each_time(frozen_clock, call):
+    [waiting] = enqueue_many([call])
+    for _ in range(4):
+        frozen_clock.advance(9)
+        assert enqueue_many([call])[0].id == waiting.id
+        frozen_clock.advance(2)
+        [newer] = enqueue_many([call])
+        assert (newer.duplicate, run_one().id) == (False, waiting.id)
+        waiting = newer
+
+
+@pytest.mark.parametrize("call", [reindex.bind(7), export.bind(7, version=1)], ids=["", "replace"])
+def test_a_backlog_gets_two_tasks_at_most_and_does_not_delay_later_ones(frozen_clock, call):
+    for _ in range(5):
+        enqueue_many([call])
+        frozen_clock.advance(600)
+    first, _ = Task.objects.order_by("id")
+    assert run_one().id == str(first.id)
+    assert not enqueue_many([call])[0].duplicate
+
+
+@pytest.mark.parametrize("columns", [{"queue": "paused"}, {"run_at": datetime(2100, 1, 1, tzinfo=UTC)}])
+def test_an_older_task_that_waits_for_another_reason_is_no_backlog(frozen_clock, columns):
+    first = reindex.enqueue(7)
+    frozen_clock.advance(11)
+    reindex.enqueue(7)
+    Task.objects.filter(id=first.id).update(**columns)
+    frozen_clock.advance(11)
+    assert not reindex.enqueue(7).duplicate
+
+
+@task(unique=Unique("product"), limits=Limit(2))
+def in_pairs(product):
+    pass
+
+
+@pytest.mark.parametrize(("running", "is_duplicate"), [(1, False), (2, True)])
+def test_only_a_full_limit_explains_why_a_task_is_overdue(db, running, is_duplicate):
+    enqueue_many([in_pairs.bind(number) for number in range(running)])
+    assert len(taken(running)) == running
+    Task.objects.filter(id=in_pairs.enqueue(7).id).update(run_at=ago(11))
+    assert in_pairs.enqueue(7).duplicate is is_duplicate
+
+
+def test_a_running_task_that_is_being_canceled_takes_no_calls(db):
+    first = rebuild.enqueue()
+    take(), cancel(first)
+    assert not rebuild.enqueue().duplicate
+
+
+def test_calls_that_change_nothing_do_not_wait_for_each_other(callers):
+    [other], later = callers(1), reindex.using(run_after=600)
+    later.enqueue(7)
+    with transaction.atomic():
+        later.enqueue(7)
+        assert other.start(later.enqueue, 7).result(TIMEOUT).duplicate
 
 
 @pytest.mark.quick
@@ -278,6 +336,10 @@ def test_a_key_is_free_again_when_its_transaction_is_rolled_back(db):
     ("make", "words"),
     [
         (lambda: Unique(until="done"), "'started' or 'ended'"),
+        (lambda: Unique(compare="some"), "'all' or 'none'"),
+        (lambda: Unique("product_id", compare="all"), "either argument names or"),
+        (lambda: task(unique=Unique())(reindex.func), 'compare="all".*compare="none"'),
+        (lambda: rebuild.using(unique=Unique(replace=True)), 'compare="all".*compare="none"'),
         (lambda: Unique(max_wait=3), "replace=True"),
         (lambda: Unique(replace=True, max_wait=-1), "max_wait"),
         (lambda: task(unique=Unique("product"))(reindex.func), "product_id"),

@@ -19,7 +19,8 @@ if hasattr(dhara, "schedules"):  # since table format 2
 
     results["limited"] = render.enqueue("page")
     results["flow"] = echo.enqueue([add.enqueue(1), add.enqueue(2)])
-    results["unique"] = add.using(unique=dhara.Unique()).enqueue(10)
+    options = {"compare": "none"} if hasattr(dhara.Unique, "compare") else {}  # since table format 7
+    results["unique"] = add.using(unique=dhara.Unique(**options)).enqueue(10)
     dhara.limits.set("pdf", 7)
     dhara.schedules.set("yearly", dhara.every(days=365), add.bind(20))
     dhara.publish(dhara.Topic("sold", keep=timedelta(days=1)), a=30)

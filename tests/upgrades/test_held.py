@@ -67,7 +67,7 @@ def test_data_of_each_format_survives_one_migrate(both, crews, database, make_ta
     last = echo.enqueue([done, results[str(waiting)]])
     expected = EXPECTED.copy() if release != versions.FIRST else {}
     if expected:
-        assert add.using(unique=Unique()).enqueue(10).id == ids["unique"]
+        assert add.using(unique=Unique(compare="none")).enqueue(10).id == ids["unique"]
         ids["schedule"] = schedules.run_now("yearly")
         assert database.rows("SELECT payload -> 'kwargs' FROM dhara_event") == [({"a": 30},)]
     if release in versions.FORMATS[2:]:

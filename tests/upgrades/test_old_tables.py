@@ -56,7 +56,7 @@ OPERATIONS = {
     "enqueue": lambda old: add.enqueue(1),
     "enqueue with a key": lambda old: [add.using(idempotency_key="key").enqueue(1) for _ in range(2)],
     "enqueue with a limit": lambda old: render.enqueue("page"),
-    "enqueue a unique task": lambda old: [add.using(unique=dhara.Unique()).enqueue(1) for _ in range(2)],
+    "enqueue a unique task": lambda old: [add.using(unique=dhara.Unique(compare="none")).enqueue(1) for _ in range(2)],
     "refresh": lambda old: old["result"].refresh(),
     "batch": lambda old: dhara.batch([add.bind(1)], then=add.bind(2)),
     "chain": lambda old: dhara.chain(add.bind(1), add.bind(2)),

@@ -13,7 +13,7 @@ def export():
     return current.get()
 
 
-@task(unique=Unique())
+@task(unique=Unique(compare="none"))
 def reindex():
     return current.get()
 

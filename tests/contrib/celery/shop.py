@@ -97,7 +97,7 @@ late = app.task(die_once, name="late", bind=True, acks_late=True)
 stubborn = app.task(die_once, name="stubborn", bind=True, acks_late=True, reject_on_worker_lost=True)
 note_early, note_late = app.task(note, name="note_early"), app.task(note, name="note_late", acks_late=True)
 note_limited = app.task(note, name="note_limited", dhara={"limits": Limit(2)})
-note_unique = app.task(note, name="note_unique", dhara={"unique": Unique()})
+note_unique = app.task(note, name="note_unique", dhara={"unique": Unique(compare="none")})
 
 
 @app.task(name="reconnect", bind=True)

@@ -117,7 +117,7 @@ def test_a_replacement_survives_the_rollback_that_it_causes(app, add):
 
 
 def test_a_unique_task_can_retry_with_other_arguments(app):
-    @app.task(bind=True, dhara={"unique": Unique(until="ended")})
+    @app.task(bind=True, dhara={"unique": Unique(compare="none", until="ended")})
     def again(self, number):
         return number or self.retry(args=[7], countdown=0)
 
@@ -198,7 +198,7 @@ def test_an_empty_chain_cannot_replace_a_task(app):
 
 
 def test_a_frozen_chain_has_an_id_and_parents_unless_a_step_is_unique(app, echo):
-    unique = app.task(name="unique", dhara={"unique": Unique()})(lambda: 2)
+    unique = app.task(name="unique", dhara={"unique": Unique(compare="none")})(lambda: 2)
     plain, with_unique = echo.s(1) | echo.s(), unique.s() | echo.s()
     results = plain.freeze(), with_unique.freeze()
     assert (plain.id, plain.delay().as_tuple()) == (results[0].id, results[0].as_tuple())
@@ -265,7 +265,9 @@ def test_reading_the_steps_of_a_running_chain_warns(app, echo):
 
 
 def test_a_unique_task_stops_the_chain_of_a_call_that_was_merged_into_it(app, echo):
-    stop = app.task(bind=True, dhara={"unique": Unique()})(lambda self: setattr(self.request, "chain", None))
+    stop = app.task(bind=True, dhara={"unique": Unique(compare="none")})(
+        lambda self: setattr(self.request, "chain", None)
+    )
     first, result = stop.delay(), (stop.si() | echo.s()).delay()
     other = echo.native.using(after=first.native, metadata={"celery": "imported"}).enqueue(7)
     run_all()

@@ -257,7 +257,7 @@ def test_an_errback_follows_the_replacement_of_its_task(app, schemas):
 
 
 def test_a_later_task_does_not_inherit_the_schema_of_another_tenants_equal_task(app, db):
-    shared = app.task(name="shared", dhara={"unique": Unique()})(lambda: None)
+    shared = app.task(name="shared", dhara={"unique": Unique(compare="none")})(lambda: None)
     look = app.task(name="look", bind=True)(lambda self: self.request.headers["_schema_name"])
     results = [(shared.si() | look.si()).apply_async(headers={"_schema_name": name}) for name in ("acme", "beta")]
     assert len(run_all()) == 3

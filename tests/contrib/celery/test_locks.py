@@ -373,7 +373,9 @@ def test_a_call_that_is_put_off_behind_the_lock_is_not_a_duplicate(app, locks, e
 
 
 def test_a_unique_call_leaves_the_lock_to_the_scheduled_task_that_it_joins(app, locks):
-    task = app.task(name="unique", base=QueueOnce, once_backend=locks, dhara={"unique": Unique()})(lambda number: 1)
+    task = app.task(name="unique", base=QueueOnce, once_backend=locks, dhara={"unique": Unique(compare="none")})(
+        lambda number: 1
+    )
     scheduled = a_scheduled_task(task)
     assert task.delay(1).enqueued.duplicate
     run_all()

@@ -86,7 +86,7 @@ def test_a_thread_of_the_function_can_report_its_state(app, either_backend):
 
 
 @pytest.mark.parametrize("way", ["apply", "apply_async"])
-@pytest.mark.parametrize("dhara", [{}, {"unique": Unique()}])
+@pytest.mark.parametrize("dhara", [{}, {"unique": Unique(compare="none")}])
 def test_a_retry_that_the_function_does_not_count_uses_up_none(app, either_backend, way, dhara):
     runs = []
 
