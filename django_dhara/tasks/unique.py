@@ -47,7 +47,7 @@ class Unique(UniqueOption):
         replace: bool = False,
         max_wait: float | timedelta | None = None,
     ) -> None:
-        if compare not in (None, "all", "none") or (compare and arguments):
+        if compare not in ([None] if arguments else [None, "all", "none"]):
             raise ValueError(f"Unique takes either argument names or compare='all' or 'none', not compare={compare!r}.")
         if until not in ("started", "ended"):
             raise ValueError(f"until must be 'started' or 'ended', not {until!r}.")
@@ -104,8 +104,6 @@ class Unique(UniqueOption):
         # Default values also need to be converted.
         values = [typed.to_plain(bound.arguments[name]) for name in names]
         type_notes = signature(function).bind_partial(*types.args, **types.kwargs).arguments if types else {}
-        classes = {
-            name: value_classes for name in names if (value_classes := notes.ambiguous_classes(type_notes.get(name)))
-        }
+        classes = {name: found for name in names if (found := notes.ambiguous_classes(type_notes.get(name)))}
         encoded = payload.encode(values, classes, max_bytes=MAX_BYTES)
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()

@@ -34,6 +34,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backen
 from django_dhara.database.transactions import check_enqueue
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OWN_KEYS
+from django_dhara.encoding.stored_options import GROUP, group, with_options
 from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
@@ -322,7 +323,7 @@ class MemoryBackend(QueueBackend):
         if row.unique is not None and (existing := self._find_twin(row, row.unique)) is not None:
             if not existing.claim.lease:
                 block.undo.callback(_copy_call_values, existing, copy(existing))
-                row.metadata = graph.in_group_of(existing.metadata, row.metadata)
+                row.metadata = with_options(row.metadata, {GROUP: group(existing.metadata)})  # it stays in its chain
                 _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)
             return existing, False
         entry = _new_entry(self.alias, row)

@@ -84,12 +84,6 @@ def with_groups(entries: list[Entry]) -> list[Entry]:
     return list(dict.fromkeys(entries + _find_reachable([*filter(_ends_group, entries)], in_same_group)))
 
 
-def in_group_of(old: str | None, new: str | None) -> str:
-    """Return the metadata `new` with the group of `old`, because a replaced task stays in its chain or batch."""
-    name = stored_options.group(old)
-    return stored_options.with_options(new, {stored_options.GROUP: name})
-
-
 def as_input(upstream: Entry, receiver: Entry) -> Entry:
     """Return the task whose result is passed for `upstream`; see `flows.inputs.read()`."""
     if getattr(receiver.task, "when", None) != "dead" or upstream.state is State.DEAD:

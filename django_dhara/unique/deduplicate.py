@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import copy
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -14,23 +14,20 @@ from django_dhara.models import Task
 from django_dhara.results import read_results
 from django_dhara.signals import current_task
 from django_dhara.tasks.backends import backend_of, wake_at_commit
-from django_dhara.tasks.rows import NewTask, Row, new_task
+from django_dhara.tasks.rows import Row, new_task
 from django_dhara.unique import keys
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
+def rows_to_insert(database: str, rows: Sequence[Row]) -> list[Row]:
     """Return the rows to insert. Duplicates are left out, and get the existing task's result instead.
 
     Call this in a transaction, so that the keys and the existing tasks stay locked.
-
-    Args:
-        new_task: returns the column values for a row.
     """
     calls = group_by_unique_key(rows)
-    existing_ids = find_existing(sql.on(database), calls, new_task)
+    existing_ids = find_existing(sql.on(database), calls)
     _set_duplicate_results(database, [row for row in rows if row.twin_key in existing_ids], existing_ids)
     ids_to_insert = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing_ids}
     return [row for row in rows if row.twin_key is None or row.id in ids_to_insert]
@@ -53,17 +50,15 @@ def _choose_call(equal_calls: list[Row]) -> Row:
     return next((row for row in reversed(equal_calls) if row.replaces), equal_calls[0])
 
 
-def find_existing(
-    execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
-) -> dict[bytes, UUID]:
+def find_existing(execute: sql.Execute, calls: dict[bytes, list[Row]]) -> dict[bytes, UUID]:
     """Return the existing tasks that these calls duplicate, by key. The other keys are reserved for new tasks."""
-    existing_ids = _find_by_earlier_keys(execute, calls, new_task)
+    existing_ids = _find_by_earlier_keys(execute, calls)
     remaining_calls = {key: _choose_call(calls[key]) for key in sorted(calls.keys() - existing_ids.keys())}
     while remaining_calls:
         lookups = [keys.lookup_keys(row)[0] for row in remaining_calls.values()]
         candidates = keys.find(execute, current_task.get(), lookups)
         for key, candidate in sorted(candidates.items()):  # always lock in sorted order, to avoid deadlocks
-            if _merge_into_existing(execute, candidate, calls[key], new_task):
+            if _merge_into_existing(execute, candidate, calls[key]):
                 existing_ids[key] = candidate.task
                 del remaining_calls[key]
             elif candidate.is_waiting:
@@ -77,12 +72,10 @@ def find_existing(
     return existing_ids
 
 
-def _find_by_earlier_keys(
-    execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask]
-) -> dict[bytes, UUID]:
+def _find_by_earlier_keys(execute: sql.Execute, calls: dict[bytes, list[Row]]) -> dict[bytes, UUID]:
     """Like `find_existing()`, for tasks from before a rename or a scope. No new task gets one of their keys."""
     rows = {key: _choose_call(equal_calls) for key, equal_calls in calls.items() if equal_calls[0].earlier_twin_keys}
-    lookups = {lookup.key: lookup for row in rows.values() for lookup in keys.lookup_keys(row)[1:]}
+    lookups = {lookup[0]: lookup for row in rows.values() for lookup in keys.lookup_keys(row)[1:]}
     # Look without a lock first, because it would keep the task of another scope from starting.
     candidates = keys.find(execute, current_task.get(), [*lookups.values()], lock=False) if lookups else {}
     matches = {
@@ -95,7 +88,7 @@ def _find_by_earlier_keys(
     return {
         matches[earlier]: candidate.task
         for earlier, candidate in sorted(locked.items())
-        if _merge_into_existing(execute, candidate, calls[matches[earlier]], new_task)
+        if _merge_into_existing(execute, candidate, calls[matches[earlier]])
     }
 
 
@@ -103,15 +96,13 @@ def _is_duplicate(row: Row, existing_task: keys.ExistingTask) -> bool:
     return existing_task.is_alive and (row.scope is None or row.scope.includes(existing_task.metadata))
 
 
-def _merge_into_existing(
-    execute: sql.Execute, existing_task: keys.ExistingTask, equal_calls: list[Row], new_task: Callable[[Row], NewTask]
-) -> bool:
+def _merge_into_existing(execute: sql.Execute, existing_task: keys.ExistingTask, equal_calls: list[Row]) -> bool:
     """Merge duplicate calls into a waiting task. Returns False if they are not, or no longer, its duplicates.
 
     A task that had already started keeps its arguments and its times.
     """
     row = _choose_call(equal_calls)
-    if not (_is_duplicate(row, existing_task) and keys.join(execute, existing_task, equal_calls, new_task)):
+    if not (_is_duplicate(row, existing_task) and keys.join(execute, existing_task, equal_calls)):
         return False
     if any(existing_task.is_due_after(new_task(call)) for call in equal_calls):
         wake_at_commit(backend_of(row.task).settings.database, row.task.backend, existing_task.queue)
@@ -131,7 +122,7 @@ def merge_new_times(execute: sql.Execute, rows: Sequence[Row]) -> None:
             calls, own = [*map(new_task, equal_calls)], new_task(row)
             if row.replaces:
                 calls = [call._replace(run_at=own.run_at, delay=own.delay) for call in calls]
-            keys.merge_times(execute, UUID(row.id), calls)
+            keys.merge(execute, UUID(row.id), calls)
 
 
 def _set_duplicate_results(database: str, rows: Sequence[Row], existing_ids: dict[bytes, UUID]) -> None:

@@ -11,7 +11,7 @@ causes a conflict, and tasks that are not unique have no overhead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -20,6 +20,7 @@ from django_dhara.database.schema import TABLE_FORMAT
 from django_dhara.database.sql import Execute, array, can_use_table
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.stored_options import GROUP, IS_SHARED_SQL, PREDECESSOR, SHARED, with_option_sql
+from django_dhara.lifecycle.insert import column_parameters
 from django_dhara.models import FIRST_KEY, LIMITED
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.tasks import registry
@@ -59,13 +60,8 @@ class ExistingTask(NamedTuple):
         return self.is_waiting and self.run_at - max(start, self.now) > 0.001
 
 
-class Lookup(NamedTuple):
-    """A call's key, whether it uses `until="ended"`, and how many running tasks its first limit allows."""
-
-    key: bytes
-    until_ended: bool
-    slots: int | None
-
+#: A call's key, whether it uses `until="ended"`, and how many running tasks its first limit allows.
+Lookup = tuple[bytes, bool, int | None]
 
 #: A task that was claimed but returned to the queue without running still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
@@ -120,7 +116,7 @@ def lookup_keys(row: Row) -> list[Lookup]:
         return []
     limits = getattr(row.task, "limits", None)
     slots = limits[0].number if limits and limits[0].seconds is None else None
-    return [Lookup(key, row.unique.until == "ended", slots) for key in (row.twin_key, *row.earlier_twin_keys)]
+    return [(key, row.unique.until == "ended", slots) for key in (row.twin_key, *row.earlier_twin_keys)]
 
 
 def equal_tasks(row: Row, found: dict[bytes, ExistingTask]) -> list[ExistingTask]:
@@ -139,7 +135,7 @@ def find(
         lock: whether to lock the tasks. Workers pass False: they have no open transaction, and must not wait for locks.
             Such a lookup cannot hold a task back, so it does not matter how long the task is overdue.
     """
-    parameters = {name: array([getattr(key, name) for key in keys]) for name in Lookup._fields}
+    parameters = {name: array([key[at] for key in keys]) for at, name in enumerate(("key", "until_ended", "slots"))}
 
     def read(start: str) -> dict[bytes, ExistingTask]:
         statement = _FIND.format(lock="FOR KEY SHARE OF task" if lock else "", start=start)
@@ -226,53 +222,38 @@ def replace(execute: Execute, twin: UUID, task: NewTask, max_wait: float | None)
     return bool(execute(_REPLACE, {**task._asdict(), "twin": twin, "max_wait": max_wait}))
 
 
-_MERGE_TIMES = f"""/* dhara:merge_times */
+_MERGE = f"""/* dhara:merge */
 UPDATE dhara_task
 SET expires_at = nullif(greatest(coalesce(expires_at, 'infinity'), calls.expiry), 'infinity'),
-    run_at = least(run_at, greatest(calls.start, statement_timestamp()))
+    run_at = least(run_at, calls.start),
+    metadata = CASE WHEN %(shares)s THEN {with_option_sql("metadata", SHARED, "true").replace("{}", "{{}}")}
+                    ELSE metadata END
 FROM (SELECT max(coalesce(expires_at, statement_timestamp() + make_interval(secs => expires_in), 'infinity')),
-             min(coalesce(run_at, statement_timestamp() + make_interval(secs => coalesce(delay, 0))))
+             min(greatest(run_at, statement_timestamp() + make_interval(secs => coalesce(delay, 0))))
       FROM unnest(%(expires_at)s::timestamptz[], %(expires_in)s::float8[], %(run_at)s::timestamptz[],
                   %(delay)s::float8[]) AS call(expires_at, expires_in, run_at, delay)) AS calls(expiry, start)
-WHERE id = (SELECT id FROM dhara_task AS task WHERE id = %(twin)s::uuid AND {_IS_WAITING} FOR NO KEY UPDATE {{wait}})
-RETURNING id
-"""
-_SHARE = f"""/* dhara:share */
-UPDATE dhara_task SET metadata = {with_option_sql("metadata", SHARED, "true").replace("{}", "{{}}")}
-WHERE id = (SELECT id FROM dhara_task AS task WHERE id = %(twin)s::uuid AND {_WILL_RUN} FOR NO KEY UPDATE {{wait}})
+WHERE id = (SELECT id FROM dhara_task AS task WHERE id = %(twin)s::uuid AND {_WILL_RUN}
+              AND ({_IS_WAITING} OR calls.start IS NULL) FOR NO KEY UPDATE {{wait}})
 RETURNING id
 """
 
 
-def join(
-    execute: Execute,
-    twin: ExistingTask,
-    rows: Sequence[Row],
-    new_task: Callable[[Row], NewTask] = new_task,
-    *,
-    wait: bool = True,
-) -> bool:
-    """Make sure that `twin` does the work of these calls in time, even if its job is canceled.
+def join(execute: Execute, twin: ExistingTask, rows: Sequence[Row], *, wait: bool = True) -> bool:
+    """Call `merge()` if these calls change the task, since that makes other callers wait for the commit."""
+    shares = twin.needs_mark and not all(row.is_part for row in rows)
+    calls = [*map(new_task, rows)] if twin.is_waiting else []
+    changes = shares or any(twin.expires or twin.is_due_after(call) for call in calls)
+    return not changes or merge(execute, twin.task, calls, shares=shares, wait=wait)
 
-    The row is written only if it has to change, because that makes other callers wait for the commit.
+
+def merge(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, shares: bool = False, wait: bool = True) -> bool:
+    """Give the task the earliest start and the latest expiry, or none, of itself and `calls`. `shares` sets `SHARED`.
 
     Returns:
         False if it is too late for that, or if another transaction has the task locked and `wait` is False.
     """
-    is_shared = twin.needs_mark and not all(row.is_part for row in rows)
-    if is_shared and not execute(_SHARE.format(wait="" if wait else "SKIP LOCKED"), {"twin": twin.task}):
-        return False
-    calls = [*map(new_task, rows)]
-    if (twin.is_waiting and twin.expires) or any(map(twin.is_due_after, calls)):
-        return merge_times(execute, twin.task, calls, wait=wait)
-    return True
-
-
-def merge_times(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
-    """Give a waiting task the earliest start and the latest expiry, or none, of itself and `calls`. See `join()`."""
-    names = "expires_at", "expires_in", "run_at", "delay"
-    parameters = {name: array([getattr(call, name) for call in calls]) for name in names}
-    return bool(execute(_MERGE_TIMES.format(wait="" if wait else "SKIP LOCKED"), {**parameters, "twin": twin}))
+    parameters = {**column_parameters(calls), "twin": twin, "shares": shares}
+    return bool(execute(_MERGE.format(wait="" if wait else "SKIP LOCKED"), parameters))
 
 
 #: The record that a task has started is kept for at least this many seconds. An older, equal task may still be waiting
