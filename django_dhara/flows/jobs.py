@@ -8,7 +8,7 @@ the changes.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 from uuid import UUID
 
@@ -20,7 +20,6 @@ from django_dhara.encoding.stored_options import (
     CANCEL_MARK_SQL,
     IS_SHARED_SQL,
     REPLACED_PART,
-    REVIVED,
     with_cancel_mark_sql,
 )
 from django_dhara.flows.groups import find_ends, read_groups
@@ -173,22 +172,6 @@ def find_late_parts(execute: Execute, owners: Collection[UUID | str], *, is_swee
     """Return the parts of those tasks that were canceled as a job, if the cancellation has not reached them."""
     rows = execute(_LATE_PARTS, {"id": array([*owners]), "is_sweep": is_sweep}) if owners else ()
     return [id_ for (id_,) in rows]
-
-
-_LOCK_PARTS = (
-    "/* dhara:lock_parts */ SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) FOR NO KEY UPDATE SKIP LOCKED"
-)
-_OF_REVIVED_JOB = f"""/* dhara:of_revived_job */
-SELECT part.id FROM dhara_task AS part WHERE id = ANY (%(id)s::uuid[])
-  AND (SELECT {_MARK} = '{REVIVED}' FROM dhara_task AS task WHERE id = part.parent_id)
-  AND EXISTS (SELECT FROM dhara_link WHERE upstream_id = part.id AND owner_id = part.parent_id OFFSET 0)
-"""
-
-
-def lock_late_parts(execute: Execute, parts: Sequence[UUID]) -> set[UUID]:
-    """Lock the available parts, and return those whose job has not been revived. A revival locks them too."""
-    locked = {id_ for (id_,) in execute(_LOCK_PARTS, {"id": array(parts)})}
-    return locked - {id_ for (id_,) in execute(_OF_REVIVED_JOB, {"id": array(parts)})}
 
 
 #: Two calls may both have read the key's owner, so the second one must find it released, too.

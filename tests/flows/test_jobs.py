@@ -444,20 +444,36 @@ def test_a_job_that_ends_during_its_revival_is_not_revived_without_its_parts(mon
     assert (revive(job), count()) == (True, {"PENDING": 2})
 
 
-@pytest.mark.parametrize("is_committed", [True, False])
-def test_a_late_part_that_the_sweep_has_found_goes_on_if_its_job_is_revived(monkeypatch, is_committed):
+def a_job_with_a_late_part(monkeypatch):
+    """Return a canceled job, a part that only the sweep has found, and the function with which a worker cancels it."""
     job, [run] = part.enqueue(), claim()
     with monkeypatch.context() as patch, transaction.atomic():
         patch.setattr(tasks, "_follow_up_at_commit", lambda *args: None)  # as if the process had died
         cancel(job)
         [late] = elsewhere(add, run, part.bind())
     end([run], "fail")
-    cancel_late = partial(tasks.cancel_late_parts, "default", (), find_by_sweep(), may_wait=False)
-    with transaction.atomic():
-        assert revive(job)
-        is_committed or elsewhere(cancel_late)
+    return job, late, partial(tasks.cancel_late_parts, "default", (), find_by_sweep(), may_wait=False)
+
+
+def test_a_late_part_that_is_canceled_during_the_revival_is_revived(monkeypatch):
+    (job, late, cancel_late), lock_tasks = a_job_with_a_late_part(monkeypatch), jobs.lock_tasks
+    monkeypatch.setattr(jobs, "lock_tasks", lambda *args: elsewhere(cancel_late) or lock_tasks(*args))
+    assert (revive(job), states(late)) == (True, ["PENDING"])
+
+
+def test_a_late_part_goes_on_if_the_revival_commits_after_the_worker_has_looked(monkeypatch, callers):
+    (job, late, cancel_late), find_own_parts = a_job_with_a_late_part(monkeypatch), jobs.find_own_parts
+    [other], block = callers(1), transaction.atomic()
+    assert other.start(lambda: block.__enter__() or revive(job)).result(TIMEOUT)
+
+    def look_and_commit(*arguments):
+        found = find_own_parts(*arguments)
+        other.start(block.__exit__, None, None, None).result(TIMEOUT)
+        return found
+
+    monkeypatch.setattr(jobs, "find_own_parts", look_and_commit)
     cancel_late()
-    assert states(late) == ["PENDING"]
+    assert states(job, late) == ["PENDING"] * 2
 
 
 def find_by_sweep():

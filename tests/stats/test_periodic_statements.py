@@ -47,8 +47,7 @@ GROWING = {
 NOT_MEASURED = {
     "runs for a task, a step, a message or an event": """
         break_cycle can_checkpoint change_breakers check_log_lock checkpoint contents cycle due ended_upstreams
-        lock_parts merge of_revived_job touch
-        failing_for failures fence find_owners find_relatives first_dead give_up group_ends
+        failing_for failures fence find_owners find_relatives first_dead give_up group_ends merge touch
         group_members has_written hash_parts link linked_set lock_all lock_one missing new_keys next_probes pin
         publish read_back replace report resolve return_token rewind_keys send start step_arguments step_available
         step_budgets step_failed step_insert step_link step_links step_read step_unlink step_update store_logs

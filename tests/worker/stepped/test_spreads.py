@@ -34,7 +34,8 @@ def sleepy(context):
 @VERBS
 @pytest.mark.parametrize("function", [plain, limited, in_order], ids=lambda function: function.name)
 def test_a_worker_starts_each_task_at_its_time(world, verb, function):
-    results = [function.using(run_after=world.time + timedelta(hours=1)).enqueue() for _ in range(4)]
+    delay = timedelta(hours=1 if verb == "run_now" else 0)
+    results = [function.using(run_after=world.time + delay).enqueue() for _ in range(4)]
     if verb == "revive":
         change("cancel", [*Task.objects.values_list("id", flat=True)], database="default")
     world.start()
