@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hmac
+
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.crypto import salted_hmac
+from django.utils.encoding import force_bytes
 
 #: A seal begins with bytes that identify its secret key. A plain hash is shorter than a seal.
 _PREFIX_BYTES, SEAL_BYTES = 4, 20
@@ -30,4 +32,4 @@ def _seals(hash_: bytes, key: str) -> list[bytes]:
 
 
 def _sign(value: bytes, secret: str | bytes) -> bytes:
-    return salted_hmac("django_dhara.seal", value, secret, algorithm="sha256").digest()
+    return hmac.digest(force_bytes(secret), b"django_dhara.seal" + value, "sha256")

@@ -10,10 +10,10 @@ from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.testing import run_all
 from tests.app.jobs import part
-from tests.operate.test_spread import begin, finish
 from tests.support.admin import a_client, act
 from tests.support.api import Api, a_secret
 from tests.support.flows import claim, end, states
+from tests.support.spreads import begin, finish
 
 pytestmark = pytest.mark.usefixtures("commits")
 later = part.using(run_after=timedelta(days=30))

@@ -104,10 +104,11 @@ def test_the_task_table_has_no_foreign_keys_in_either_direction(database):  # I1
 ENQUEUE = """
 from django.db import connection
 from tests.app.tasks import count, look_around
-from django_dhara import cancel, revive
+from django_dhara import cancel, revive, run_now
 count.enqueue("in a schema")
 task = count.using(idempotency_key="k", run_after=__import__("datetime").timedelta(hours=1)).enqueue("later")
 print("answer", cancel(task.id), count.get_result(task.id).state, revive(task.id))
+run_now(task.id)
 """
 
 
