@@ -10,6 +10,7 @@ from math import inf
 from time import monotonic
 
 from django_dhara.conf import project
+from django_dhara.database import origin
 from django_dhara.database.sql import Execute
 from django_dhara.telemetry import log_lines
 
@@ -23,6 +24,10 @@ SELECT has_table_privilege(relation, 'SELECT') OR pg_relation_size(relation) > 0
 FROM to_regclass('dhara_environment') AS relation
 """
 _READ = "/* dhara:environment */ SELECT name FROM dhara_environment ORDER BY name"
+_IS_COPY = (
+    "the database '{}' is a restored copy, and no worker with this SECRET_KEY has served its original. Run `manage.py "
+    "dhara_adopt` or, if this is the same site with a new key, add the old one to SECRET_KEY_FALLBACKS"
+)
 
 
 def read_name(execute: Execute) -> str | None:
@@ -37,7 +42,8 @@ def _read_names(execute: Execute) -> str:
 
 def find_mismatch(execute: Execute, alias: str) -> str:
     """Say why this project must not work on the database, and what to do. Return "" if it may."""
-    return _describe_mismatch(alias, read_name(execute), project.read_with_fallbacks().environment)
+    mismatch = _describe_mismatch(alias, read_name(execute), project.read_with_fallbacks().environment)
+    return mismatch or (_IS_COPY.format(alias) if origin.is_copy(execute) else "")
 
 
 def _describe_mismatch(alias: str, stored: str | None, configured: str) -> str:
@@ -58,7 +64,7 @@ def _describe_mismatch(alias: str, stored: str | None, configured: str) -> str:
 
 
 class EnvironmentGuard:
-    """Keeps checking the name for a process, because a dump can be restored while that process is connected.
+    """Keeps checking the database for a process, because a dump can be restored while that process is connected.
 
     Args:
         process: the name of the process in the log.
@@ -70,7 +76,7 @@ class EnvironmentGuard:
     ) -> None:
         self._alias, self._process, self._execute, self._on_change = alias, process, execute, on_change
         self._configured = project.read_with_fallbacks().environment
-        self._checked_at, self._has_table = -inf, False
+        self._checked_at, self._origin_matched_at, self._has_table = -inf, -inf, False
         #: The result of the last check; see `find_mismatch`.
         self.mismatch = ""
 
@@ -83,23 +89,22 @@ class EnvironmentGuard:
         if monotonic() >= self.due_at:
             self.allows_work()
 
-    def allows_work(self, max_age_without_name: float = 0.0) -> bool:
-        """Return whether the names match.
+    def allows_work(self, max_age: float = 0.0) -> bool:
+        """Return whether the database belongs to this project.
 
-        Args:
-            max_age_without_name: a project that has set no name may rely on the last answer for this many seconds, so
-                that it does not pay for a feature that it probably does not use.
+        The answer may be `max_age` seconds old, except that a configured name is compared at each call.
         """
-        if self._configured or monotonic() >= self._checked_at + max_age_without_name:
-            self._check()
+        if self._configured or monotonic() >= self._checked_at + max_age:
+            self._check(max_age)
         return not self.mismatch
 
-    def _check(self) -> None:
+    def _check(self, max_age: float) -> None:
         read = _read_names if self._has_table else read_name
         self._has_table, self._checked_at = False, monotonic() if self.mismatch else -inf  # in case the read fails
         stored = read(self._execute)
+        mismatch = _describe_mismatch(self._alias, stored, self._configured) or self._check_origin(max_age)
         self._has_table, self._checked_at = stored is not None, monotonic()
-        previous, self.mismatch = self.mismatch, _describe_mismatch(self._alias, stored, self._configured)
+        previous, self.mismatch = self.mismatch, mismatch
         if self.mismatch == previous:
             return
         if self.mismatch:
@@ -107,3 +112,10 @@ class EnvironmentGuard:
         else:
             log_lines.ENVIRONMENT_MATCHES.log(worker=self._process, database=self._alias)
         self._on_change()
+
+    def _check_origin(self, max_age: float) -> str:
+        if self.mismatch or monotonic() >= self._origin_matched_at + max_age:
+            if origin.is_copy(self._execute, record=True):
+                return _IS_COPY.format(self._alias)
+            self._origin_matched_at = monotonic()
+        return ""

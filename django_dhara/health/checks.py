@@ -116,7 +116,7 @@ def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) ->
             "worker", False, f"worker {name} has not sent a heartbeat for {heartbeat_age:.0f} s (limit {limit:g} s)"
         )
     if not slots:
-        causes = "its child processes have not started, its functions cannot use the database, or ENVIRONMENT differs"
+        causes = "its child processes have not started, or the database is unusable or has not been adopted"
         return CheckResult("worker", False, f"worker {name} is alive, but cannot run tasks: {causes}")
     state = "is draining" if is_draining else "is alive"
     return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")

@@ -37,7 +37,7 @@ COMPUTING_SECONDS = 0.05
 
 
 class Scheduler:
-    """Saves the schedules declared in code at startup, and enqueues a task for each slot (scheduled time) that is due.
+    """Saves the schedules declared in code, and enqueues a task for each slot (scheduled time) that is due.
 
     Args:
         backend: the backend whose schedules are run.
@@ -49,7 +49,8 @@ class Scheduler:
         #: Whether more schedules may be due. A burst worker enqueues their tasks before it exits.
         self.is_waiting = False
         self._backend, self._options, self._run_on_signal_thread = backend, options, run_on_signal_thread
-        self._has_declared = False
+        #: The table's file when the schedules were saved. `flush` replaces it, whereas removing a schedule does not.
+        self._file: int | None = None
         #: The paths of functions that this process has not imported. Their schedules are left to other workers.
         self._unknown: set[str] = set()
         #: The limit keys of due schedules whose `per` is a callable; None until they are computed.
@@ -57,10 +58,12 @@ class Scheduler:
 
     def tick(self, execute: Execute) -> None:
         """Enqueue the tasks for one batch of due schedules. If more are due, the next batch follows immediately."""
-        if not self._has_declared:
-            self._save_declared_schedules(execute)
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
-        now, due_at = tick.next_due_time(execute, self._backend.alias, self._unknown)
+        now, due_at, file = tick.next_due_time(execute, self._backend.alias, self._unknown)
+        if file != self._file:
+            self._save_declared_schedules(execute)
+            self._file = file
+            now, due_at, _ = tick.next_due_time(execute, self._backend.alias, self._unknown)
         wait = SCHEDULE_POLL_SECONDS if due_at is None else (due_at - now).total_seconds()
         if wait <= 0:
             wait = self._enqueue_due_slots(execute, now)
@@ -78,7 +81,6 @@ class Scheduler:
         except DharaError as error:
             log_lines.SCHEDULE_REFUSED.log(reason=error)
         zone_change.move_slots(execute, self._backend.alias)
-        self._has_declared = True
 
     def _enqueue_due_slots(self, execute: Execute, now: datetime) -> float:
         """Enqueue the tasks for one batch of due schedules, and return the seconds until the next attempt."""

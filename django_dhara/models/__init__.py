@@ -16,7 +16,7 @@ from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, BreakerKey, Limit, LimitKey, Override
 from django_dhara.models.logs import RunLog
-from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Token
+from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Origin, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter, Summary
@@ -65,6 +65,7 @@ __all__ = [
     "LimitKey",
     "Link",
     "Minute",
+    "Origin",
     "Override",
     "PruneCursor",
     "Quarter",

@@ -1,4 +1,4 @@
-"""Administrative records: bulk changes, tokens for the HTTP API, applied migrations, and the environment."""
+"""Administrative records: bulk changes, tokens for the HTTP API, applied migrations, and the database's owner."""
 
 from __future__ import annotations
 
@@ -131,3 +131,20 @@ class Environment(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class Origin(models.Model):
+    """A SECRET_KEY that has served this database. Its id is random, so that no row is in the way of a restore."""
+
+    id = models.UUIDField(primary_key=True)
+    key_hash = models.CharField()
+    server_id = models.BigIntegerField(null=True)
+    database_id = models.BigIntegerField()
+    table_id = models.BigIntegerField()
+
+    class Meta:
+        db_table = "dhara_origin"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return str(self.id)

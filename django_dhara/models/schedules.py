@@ -64,6 +64,9 @@ class Schedule(models.Model):
         null=True, help_text="The next scheduled time, or null if the schedule will not run again."
     )
     due_at = models.DateTimeField(null=True, help_text="The next scheduled time plus its random delay (jitter).")
+    kept_slots = models.TextField(
+        db_default="", help_text="The slots that were due when the times changed, followed by the time of that change."
+    )
     last_slot = models.DateTimeField(null=True)
     last_task_id = models.UUIDField(null=True)
     skipped = models.IntegerField(

@@ -11,8 +11,8 @@ from django.db import transaction
 from django.db.models import Count, DurationField, ExpressionWrapper, F, QuerySet
 from django.db.models.functions import Coalesce, Now
 
-from django_dhara.database import environment, sql
-from django_dhara.models import AlertMessage, AlertState, BulkChange, Environment, Schedule, Task, Worker
+from django_dhara.database import environment, origin, sql
+from django_dhara.models import AlertMessage, AlertState, BulkChange, Environment, Origin, Schedule, Task, Worker
 from django_dhara.states import FINAL, State
 
 #: How often to look for a new heartbeat.
@@ -32,6 +32,7 @@ class Contents(NamedTuple):
     schedules: list[tuple[str, int]]
     #: The number of workers with a recent heartbeat.
     workers: int
+    is_copy: bool
 
 
 def read_contents(database: str) -> Contents:
@@ -39,7 +40,8 @@ def read_contents(database: str) -> Contents:
         list(rows.values_list("function").annotate(count=Count("*")).order_by("-count", "function"))
         for rows in (_unfinished_tasks(database), _active_schedules(database))
     )
-    return Contents(environment.read_name(sql.on(database)), tasks, schedules, _recent_workers(database).count())
+    execute, workers = sql.on(database), _recent_workers(database).count()
+    return Contents(environment.read_name(execute), tasks, schedules, workers, origin.is_copy(execute))
 
 
 def find_live_worker(database: str, on_wait: Callable[[], None]) -> str | None:
@@ -79,7 +81,8 @@ def adopt(database: str, name: str, *, is_copy: bool, cancel_tasks: bool, pause_
 
 
 def _forget_original(database: str) -> None:
-    """Drop the original's undelivered alerts, and mark its workers and bulk changes as stopped."""
+    """Drop the original's keys and undelivered alerts, and mark its workers and bulk changes as stopped."""
+    Origin.objects.using(database).all().delete()
     AlertMessage.objects.using(database).all().delete()
     AlertState.objects.using(database).all().delete()
     _serving_workers(database).update(stopped_at=Now())

@@ -9,7 +9,7 @@
     change.py       pauses, resumes, runs and removes schedules
     delete.py       deletes schedules together with their history
     tick.py         enqueues the tasks of the slots that are due
-    slots.py        stores a task's scheduled time in its metadata
+    slots.py        finds the due slots, and stores a task's slot in its metadata
 
 `cron()` and `every()` are defined in `tasks/recurrence.py`.
 

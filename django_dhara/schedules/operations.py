@@ -36,7 +36,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
 
     The schedule's tasks get the caller's tenant, language and time zone, and the metadata of its other hooks.
 
-    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the next future slot. If the
+    A schedule with new times runs the slots that are already due, and continues with the next future slot. If the
     cron expression is a commonly misunderstood one, a warning is logged to explain what it really means.
 
     Args:

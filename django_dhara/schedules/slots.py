@@ -1,4 +1,4 @@
-"""Stores a scheduled task's slot in its metadata, under a reserved key that callers cannot use."""
+"""Finds the slots that are due, and stores a task's slot in its metadata, under a key that callers cannot use."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from django_dhara.encoding.payload import SLOT_KEY
+from django_dhara.tasks.recurrence import Recurrence
+
+#: Of the slots that a schedule has missed in a row, the history gets only this many.
+MAX_MISSED_SLOTS = 10
 
 
 class TaskSlot(NamedTuple):
@@ -17,6 +21,21 @@ class TaskSlot(NamedTuple):
     schedule: str
     slot: datetime
     previous: datetime | None
+
+
+def find_due_slots(
+    recurrence: Recurrence, next_slot: datetime, kept_slots: str, now: datetime
+) -> tuple[list[datetime], list[datetime]]:
+    """Return the slots to run now, and the newest of those that are too late."""
+    *kept, changed_at = [*map(datetime.fromisoformat, kept_slots.split())] or [now]
+    if next_slot not in kept:
+        due = recurrence.due(next_slot, now)
+        return due, recurrence.dropped(next_slot, now, due, MAX_MISSED_SLOTS)
+    first = recurrence.after(changed_at)
+    new, missed = find_due_slots(recurrence, first, "", now) if first and first <= now else ([], [])
+    slots = kept[kept.index(next_slot) :] + new
+    due = recurrence.not_too_late(slots, now)
+    return due, sorted({*slots, *missed} - {*due})[-MAX_MISSED_SLOTS:]
 
 
 def as_metadata(slot: TaskSlot) -> dict[str, Any]:

@@ -116,6 +116,7 @@ UNHEALTHY = ProblemType(
     remedy=gettext_lazy("The reason is in the worker's log."),
     describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.overview.alive),
 )  # fmt: skip
+COPY = ProblemType("copy", CRITICAL, None, needs=("origin",), describe_end=lambda ended: _("The copy was adopted."))
 LATE = ProblemType(
     "late", "warning", Page(_WORKERS.view, gettext_lazy("Late workers"), lambda item: {"status": "late"}),
     needs=("workers",), remedy=_CHECK_HOST, describe_end=endings.describe_worker,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TypeVar
 
-from django_dhara.database import sql
+from django_dhara.database import origin, sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import aggregates, current, failures, problems
 from django_dhara.stats.aggregates import RANGES, History, Range
@@ -93,9 +93,15 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     )
     failed_runs = load_section(data.slow, "errors", lambda: _read_failed_runs(alias, backend, facts))
     lasting = load_section(data.slow, "lasting", lambda: _read_lasting_failures(alias, backend))
-    data.facts = replace(facts, failed_runs=failed_runs, lasting=lasting)
+    is_copy = load_section(data.slow, "origin", lambda: _is_copy(alias))
+    data.facts = replace(facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy)
     data.attention = problems.find_attention_items(data.facts)
     return data
+
+
+def _is_copy(alias: str) -> bool:
+    with sql.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
+        return origin.is_copy(execute)
 
 
 def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:

@@ -58,6 +58,7 @@ class Facts:
     #: A sample of the failed runs of each function that has many.
     failed_runs: Mapping[str, Sequence[failures.FailedRuns]] | None = None
     lasting: Sequence[failures.LastingFailures] | None = None
+    is_copy: bool | None = None
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
@@ -94,6 +95,7 @@ def _with_backend(item: AttentionItem) -> AttentionItem:
 
 def _checks() -> tuple[Callable[[Facts], Iterator[AttentionItem]], ...]:
     return (
+        _check_copy,
         _check_unhealthy_workers,
         _check_queues,
         _check_overdue_leases,
@@ -415,6 +417,12 @@ def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
             ) % format_number(number)
             since = facts.now - timedelta(seconds=seconds)
             yield catalog.NOT_RESCUED.item(message, since, backend=backend, number=number)
+
+
+def _check_copy(facts: Facts) -> Iterator[AttentionItem]:
+    if facts.is_copy:
+        message = _("This database is a restored copy. Workers run nothing until you run “manage.py dhara_adopt”.")
+        yield catalog.COPY.item(message, None)
 
 
 def _check_unhealthy_workers(facts: Facts) -> Iterator[AttentionItem]:

@@ -77,7 +77,12 @@ class Recurrence:
         if second is not None and second <= now:
             until = min(now, _utc_or_none(self.end) or now)
             slots = self._timing.newest(first - _MICROSECOND, until, max(self.missed, 1))
-        return slots if self.missed else [slot for slot in slots if now - slot <= GRACE_PERIOD + self.jitter]
+        return self.not_too_late(slots, now)
+
+    def not_too_late(self, slots: list[datetime], now: datetime) -> list[datetime]:
+        """Return those of the due slots that `missed` allows to run."""
+        newest = slots[-max(self.missed, 1) :]
+        return newest if self.missed else [slot for slot in newest if now - slot <= GRACE_PERIOD + self.jitter]
 
     def dropped(self, first: datetime, now: datetime, due: Sequence[datetime], most: int) -> list[datetime]:
         """Return the newest slots that `due()` has left out, given its arguments and its result."""

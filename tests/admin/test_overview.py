@@ -176,7 +176,7 @@ def test_the_overview_makes_few_queries_and_none_without_a_limit(client, afterno
     with CaptureQueriesContext(connection) as made:
         client.get(OVERVIEW)
     ours_ = [query["sql"] for query in made if "dhara_" in query["sql"] and "FROM" in query["sql"]]
-    assert len(ours_) <= 27 + len(list(configured_databases()))
+    assert len(ours_) <= 29 + len(list(configured_databases()))
     limits = sum("set_config('statement_timeout'" in query["sql"] for query in made)
     assert limits >= 2 * 7
 

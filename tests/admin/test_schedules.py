@@ -294,6 +294,14 @@ def test_a_schedule_is_made_and_edited(client):
     assert not Task.objects.exists()
 
 
+def test_an_edit_keeps_a_slot_that_is_due(client):
+    client.post(ADD, a_form())
+    Schedule.objects.update(next_slot=(slot := ago(30)), due_at=slot)
+    made = schedules.get("mine")
+    client.post(page_of(made, "edit"), a_form(revision=made.revision, cron="7 7 7 7 *"))
+    assert Schedule.objects.values_list("cron", "next_slot").get() == ("7 7 7 7 *", made.next_slot)
+
+
 def test_an_edit_keeps_the_options_that_the_form_does_not_show(client):
     client.post(ADD, a_form())
     Schedule.objects.update(options={"timeout": 9, "metadata": {"a": 1}, "priority": 5})

@@ -21,6 +21,14 @@ pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 # Schedules
 
 
+def test_put_keeps_a_slot_that_is_due(api):
+    put(api, cron="0 3 * * *")
+    Schedule.objects.update(next_slot=ago(30), due_at=ago(30))
+    slot = schedules.get("report").next_slot
+    put(api, cron="0 3 * * *", tz="Asia/Tokyo")
+    assert Schedule.objects.values_list("time_zone", "next_slot").get() == ("Asia/Tokyo", slot)
+
+
 @pytest.mark.quick
 def test_put_creates_a_schedule_like_schedules_set(api):
     answer = put(

@@ -141,6 +141,14 @@ def test_the_names_in_sensitive_variables_can_be_read_without_a_call():
         assert [*_declared_names(sensitive_variables("card")(function))] == ["card"]
 
 
+@relies_on("Django", "_TestState", "database/origin.py")
+def test_django_knows_whether_tests_are_running():
+    """A test database must not count as a copy. The public sign, `mail.outbox`, also exists on some staging sites."""
+    from django_dhara.database.origin import _is_testing
+
+    assert _is_testing()
+
+
 @relies_on("Django", "in_atomic_block autocommit get_autocommit", "*")
 def test_a_connection_knows_whether_it_is_in_a_transaction(own):
     """Much depends on whether the caller has a transaction, and Django has no public way to ask."""
@@ -1583,6 +1591,7 @@ NOT_CHECKED_AT_START = {
         django.db.models.fields.json.* django.urls.* django.utils.* django_tasks.utils.*
     """,
     "Without it, looking up a task's secrets raises, so none is shown.": "coroutine_functions_to_sensitive_variables",
+    "Without it, a test database can count as a copy.": "_TestState",
     "Only the admin and the HTTP API use them.": """
         django.contrib.admin.* django.forms.* _body _changelist_filters _popup _registry _reject _to_field get_app_list
         path

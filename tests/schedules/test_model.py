@@ -24,7 +24,8 @@ class World:
         self.now = datetime(2026, 5, 1, 12, 0, 30, tzinfo=UTC)
         self.minutes, self.argument, self.is_paused = 10, 1, False
         self.started, self.by_hand = set(), 0
-        self.newest = self.now
+        #: The slots that were due when the times changed.
+        self.kept = set()
         self.set()
         #: Every slot after this time must run.
         self.since = self.now
@@ -64,7 +65,8 @@ class World:
         due = tick.due_schedules(self.execute, "default", self.now, limit=10)
         tick.tick(self.execute, "default", backend_of(add).settings, self.now, due)
         if not self.is_paused:
-            self.started |= self.due()
+            if not self.kept or min(self.kept) <= self.now:
+                self.started, self.kept = self.started | self.kept | self.due(), set()
             self.since = max(self.since, self.now)
 
     def change_arguments(self):
@@ -72,6 +74,7 @@ class World:
         self.set()
 
     def change_times(self):
+        self.kept = set() if self.is_paused else {slot for slot in self.kept | self.due() if slot <= self.now}
         self.minutes = self.random.choice([minutes for minutes in (7, 10, 20) if minutes != self.minutes])
         self.set()
         self.since = self.now
@@ -82,7 +85,7 @@ class World:
 
     def resume(self):
         if change.resume(self.execute, self.id):
-            self.since, self.is_paused = self.now, False
+            self.since, self.is_paused, self.kept = self.now, False, set()
 
     def run_now(self):
         change.run_now(self.execute, "default", backend_of(add).settings, self.id)

@@ -13,6 +13,7 @@ from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
 from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules import change, define, tick
+from django_dhara.schedules.slots import MAX_MISSED_SLOTS
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
@@ -117,12 +118,12 @@ def test_setting_an_identical_schedule_changes_nothing(hourly):
     assert (after.revision, after.next_slot) == (before.revision, missed)
 
 
-def test_changing_the_arguments_keeps_missed_slots_but_changing_the_times_does_not(hourly):
+def test_changing_the_arguments_or_the_times_keeps_missed_slots(hourly):
     missed = hourly(add.bind(1)).next_slot - 3 * HOUR
     Schedule.objects.update(next_slot=missed, due_at=missed)
     assert hourly(add.bind(2)).next_slot == missed
     changed = schedules.set("hourly", every(hours=2), add.bind(2))
-    assert changed.next_slot > datetime.now(UTC)
+    assert changed.next_slot == missed
 
 
 def test_a_worker_that_has_read_a_schedule_before_it_was_changed_starts_nothing(hourly):
@@ -462,7 +463,7 @@ def test_dropped_slots_are_recorded_and_need_attention_unless_made_up_for(
 def test_a_long_gap_is_recorded_in_part_and_needs_attention_until_the_next_run(db):
     at = schedules.set("hourly", every(hours=1, missed="none"), add.bind(1)).next_slot
     run(at + 99.5 * HOUR)
-    assert (Slot.objects.count(), missed_levels()) == (tick.MAX_MISSED_SLOTS, ["warning"])
+    assert (Slot.objects.count(), missed_levels()) == (MAX_MISSED_SLOTS, ["warning"])
     assert (len(run(at + 100 * HOUR)), missed_levels()) == (1, [])
 
 

@@ -63,7 +63,7 @@ def make_due(seconds=1):
 
 def a_scheduler(run_aside=lambda *calls: None):
     service = Scheduler(backend_of(add), backend_of(add).settings, run_aside)
-    service._has_declared = True
+    service._file = tick.next_due_time(sql.on("default"), "default")[2]
     return service
 
 
@@ -190,7 +190,7 @@ def test_a_schedule_that_cannot_start_is_reported_as_late(frozen_clock, admin_cl
     schedule = hourly(add.bind(1))
     Schedule.objects.update(cron="0 * * * *", every_seconds=None, time_zone="Nowhere")
     make_due(600)
-    now, _ = tick.next_due_time(here, "default")
+    now, *_ = tick.next_due_time(here, "default")
     assert take(now) == []
     assert schedules.get("hourly").due_at - now == 10 * MINUTE
     counts, [trouble] = statistics.count_schedules(here, "default"), statistics.find_schedule_problems(here, "default")
@@ -291,7 +291,7 @@ def test_no_slot_is_taken_while_the_former_row_is_locked(release, sessions):
     [old_worker] = sessions(1)
     old_worker.begin()
     old_worker.execute("SELECT FROM dhara_schedule WHERE name = 'shop.old' FOR NO KEY UPDATE", None)
-    now, _ = tick.next_due_time(here, "default")
+    now, *_ = tick.next_due_time(here, "default")
     assert renames.exclude_renamed(here, "default", tick.due_schedules(here, "default", now, limit=10)) == []
     assert names() == ["shop.new", "shop.old"]
     old_worker.end()

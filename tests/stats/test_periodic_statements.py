@@ -72,7 +72,8 @@ NOT_MEASURED = {
         oldest_of_keys prune_cursor rescue spare stats_breakers stats_error_tasks stats_errors stats_failing_keys
         stats_paused_keys store_summary sweep_messages tick {{verb}}""",
     "reads neither tasks nor links": """
-        alert_turn beat breakers group heartbeat_turn memory oldest_snapshot prune_surveys stats_breaker_keys""",
+        alert_turn beat breakers group heartbeat_turn memory oldest_snapshot prune_surveys stats_breaker_keys
+        record_origin slots_to_keep""",
     "reads only the newest 100 tasks": """
         newest_lines""",
     "is measured under the names that its template yields": """

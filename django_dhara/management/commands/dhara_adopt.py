@@ -18,6 +18,7 @@ _MUST_CHOOSE = (
     "Nothing was changed. To adopt a copy, add --tasks cancel --schedules pause. If this environment is meant to do "
     "the database's work, add --tasks keep --schedules keep."
 )
+_MUST_NAME = "Name this environment in DHARA['ENVIRONMENT'] or DHARA_ENVIRONMENT, such as 'staging', or add --unnamed."
 _ALREADY_ADOPTED = (
     "Nothing was canceled or paused, because this environment already owns the database. If the database is a copy, "
     "give this environment a name in DHARA['ENVIRONMENT'] that differs from the original's."
@@ -30,7 +31,7 @@ _IN_USE = (
 
 class Command(flags.Command):
     help = (
-        "Store DHARA['ENVIRONMENT'] in the queue's databases, so that only this environment's workers serve them. If a "
+        "Let this project's workers serve a restored copy, and store DHARA['ENVIRONMENT'] in its databases. If a "
         "database has unfinished tasks, schedules, workers or another name, show them, and change nothing without "
         "--tasks and --schedules. Exit code: 0 if the databases belong to this environment, 1 otherwise."
     )
@@ -48,15 +49,17 @@ class Command(flags.Command):
         aliases, name = _get_databases(options["database"]), _get_name(is_unnamed=options["unnamed"])
         cancels, pauses = _read_choice(options, "tasks", "cancel"), _read_choice(options, "schedules", "pause")
         found = {alias: self._examine(alias, name, options["verbosity"]) for alias in aliases}
-        others = {alias: contents for alias, contents in found.items() if contents.name != name}
+        others = {alias: contents for alias, contents in found.items() if contents.name != name or contents.is_copy}
+        if not (name or options["unnamed"]) and (not others or any(each.name for each in others.values())):
+            raise CommandError(_MUST_NAME)
         if not others and (cancels or pauses):
             raise CommandError(_ALREADY_ADOPTED)
-        if cancels or pauses or any(each.name for each in others.values()):
+        if cancels or pauses or any(each.name or each.is_copy for each in others.values()):
             self._mention_recipients()
         needs_choice = any(each.name or each.tasks or each.schedules or each.workers for each in others.values())
         if needs_choice and not (options["tasks"] and options["schedules"]):
             raise CommandError(_MUST_CHOOSE)
-        copies = [alias for alias, contents in others.items() if contents.name or cancels or pauses]
+        copies = [alias for alias, contents in others.items() if contents.name or contents.is_copy or cancels or pauses]
         for alias in copies:
             self._refuse_if_in_use(alias)
         for alias in others:
@@ -68,7 +71,7 @@ class Command(flags.Command):
                 self.stdout.write(
                     f"Canceled {format_count(canceled, 'task')} and paused {format_count(paused, 'schedule')}."
                 )
-            self.stdout.write(f"The database '{alias}' now belongs to {_describe(name)}.")
+            self.stdout.write(f"The database '{alias}' now belongs to {_describe(name) if name else 'this project'}.")
 
     def _examine(self, alias: str, name: str, verbosity: int) -> adopt.Contents:
         with database_errors.as_command_errors(alias):
@@ -78,10 +81,11 @@ class Command(flags.Command):
                 f"The table dhara_environment of the database '{alias}' is missing or not readable. Run `manage.py "
                 "migrate`, and check the role's privileges."
             )
-        if contents.name == name:
+        if contents.name == name and not contents.is_copy:
             self.stdout.write(f"The database '{alias}' already belongs to {_describe(name)}.")
         else:
-            self.stdout.write(f"The database '{alias}' belongs to {_describe(contents.name)}.")
+            state = "is a restored copy, and belongs" if contents.is_copy else "belongs"
+            self.stdout.write(f"The database '{alias}' {state} to {_describe(contents.name)}.")
             self._list("Unfinished tasks", contents.tasks, verbosity)
             self._list("Active schedules", contents.schedules, verbosity)
             self.stdout.write(f"Workers with a recent heartbeat: {contents.workers:,}")
@@ -130,11 +134,6 @@ def _get_name(*, is_unnamed: bool) -> str:
     name = project.read().environment
     if name and is_unnamed:
         raise CommandError(f"--unnamed cannot be used while DHARA['ENVIRONMENT'] is {name!r}.")
-    if not (name or is_unnamed):
-        raise CommandError(
-            "Name this environment in DHARA['ENVIRONMENT'] or DHARA_ENVIRONMENT first, such as 'staging'. To use the "
-            "database without a name, add --unnamed."
-        )
     return name
 
 
