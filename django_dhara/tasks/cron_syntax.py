@@ -7,6 +7,7 @@ rewritten here. A line that needs no rewriting is stored as it was written.
 from __future__ import annotations
 
 import re
+from calendar import monthrange
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import groupby
@@ -155,6 +156,7 @@ def cron_warnings(line: str) -> list[str]:
         *(_long_step_warning(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
         _every_minute_warning(parts, parsed),
         _either_day_warning(parts, parsed),
+        _missing_day_warning(parts, parsed),
     ]
     return [f"The cron line {line!r} {explanation}." for explanation in explanations if explanation]
 
@@ -186,6 +188,18 @@ def _every_minute_warning(parts: list[str], parsed: CronSim) -> str:
         return ""
     hourly_line = " ".join(["0", *parts[1:]])
     return f"runs every minute during the selected hours. To run once per selected hour, write {hourly_line!r}"
+
+
+def _missing_day_warning(parts: list[str], parsed: CronSim) -> str:
+    """Warn about a day that some months lack. A longer list, such as `28-31`, is usually intentional."""
+    if "#5" in parts[4]:
+        return "skips the months in which that weekday occurs only four times. For the last one, write L instead of #5"
+    days = sorted(parsed.days)  # L is a negative number
+    day = days[0] if len(days) != 2 or days[0] > 28 else days[1]
+    months = [_MONTHS[month - 1].title() for month in sorted(parsed.months) if monthrange(2001, month)[1] < day]
+    if days[0] < 1 or "/" in parts[2] or not months:
+        return ""
+    return f"skips day {day} if the month is too short ({', '.join(months)}). For the last day of the month, write L"
 
 
 def _either_day_warning(parts: list[str], parsed: CronSim) -> str:

@@ -139,6 +139,11 @@ def test_a_long_line_is_refused_but_a_stored_one_still_loads():
         ("0 9 13 * 5", "is 13, and also", "check that condition in your function"),
         ("* */12 * * *", "every minute during the selected hours", "write '0 */12 * * *'"),
         ("* 3 * * *", "every minute during the selected hours", "write '0 3 * * *'"),
+        ("0 9 31 * *", "skips day 31 if the month is too short (February, April, June, September, Nov", "write L"),
+        ("0 9 31 3,6,9,12 *", "(June, September)", "write L"),
+        ("0 9 15,30 * *", "skips day 30 if the month is too short (February)", "write L"),
+        ("0 9 29-31 * *", "skips day 29 if the month is too short (February)", "write L"),
+        ("0 9 * * fri#5", "occurs only four times", "write L instead of #5"),
     ],
 )
 def test_warns_about_what_a_misleading_line_means(line, meaning, remedy):
@@ -152,6 +157,7 @@ def test_warns_about_what_a_misleading_line_means(line, meaning, remedy):
     [
         *("* * * * *", "*/7 * * * *", "*/60 * * * *", "10-50/40 * * * *", "0 */24 * * *", "0 0 1 */12 *", "@weekly"),
         *("* 9-17 * * 1-5", "* 23-0 * * *", "0-59 3 * * *", "0 9 * * 1#1", "0 9 1 * ?", "0 0 L/40 * *", "0 0 * * */5"),
+        *("0 9 31 12 *", "0 9 30 3-12 *", "0 9 28-31 * *", "0 9 31,L * *", "0 9 */2 * *", "0 9 28 * *", "0 9 * * 5L"),
     ],
 )
 def test_an_ordinary_line_has_no_warning(line):
