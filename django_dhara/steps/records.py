@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from django_dhara.errors import StepError
@@ -20,6 +21,12 @@ MAX_NAME_LENGTH = 200
 
 #: The type note of a call that has no copy of its results; see `Record.borrows_results`.
 BORROWED = '"borrowed"'
+
+
+class SecondsUntil(float):
+    """The length of a wait that the function has given as a datetime."""
+
+    end: datetime
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -15,7 +16,7 @@ from django_dhara.results import TaskResult
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.failures import is_failure, step_name
 from django_dhara.steps.messages import send
-from django_dhara.steps.records import Record, check_name
+from django_dhara.steps.records import Record, SecondsUntil, check_name
 from django_dhara.steps.running.steps import Steps
 from django_dhara.testing.backends import MemoryBackend
 
@@ -87,6 +88,18 @@ class SimulatedSteps(Steps):
         self.requested: dict[str, None] = {}
         #: Called after each change to a step has been committed.
         self.on_committed: Callable[[], None] = lambda: None
+        #: How many seconds Python's clock is behind the test's time, and the ends that new waits have asked for.
+        self.clock_lag = 0.0
+        self.asked_ends: dict[tuple[UUID, str], datetime] = {}
+
+    def time_left(self, name: str, seconds: float | None) -> float | None:
+        """A fixed datetime has come closer, but `now() + timedelta(...)` has not. Only a replay tells them apart."""
+        if not (self.clock_lag and isinstance(seconds, SecondsUntil)):
+            return seconds
+        if (key := (self.run.claim.id, name)) not in self.asked_ends:
+            self.asked_ends[key] = seconds.end
+            self.suspend(0.0, name)
+        return max(seconds - self.clock_lag, 0.0) if self.asked_ends.pop(key) == seconds.end else seconds
 
     def entered(self, kind: StepKind, name: str) -> Block[Record | None]:
         self.requested[name] = None

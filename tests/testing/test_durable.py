@@ -14,6 +14,7 @@ import pytest
 import time_machine
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DatabaseError, connection, transaction
+from django.utils import timezone
 
 from django_dhara import Discard, Limit, send, task
 from django_dhara.compat import TaskResultDoesNotExist
@@ -617,3 +618,66 @@ def test_the_manuals_fallback_compensation_and_check_are_right(backend, db, monk
         *("bank.charge", *["carrier.ship"] * 10, "bank.refund"),
         *("is_subscribed", "send_tips", "is_subscribed"),
     ]
+
+
+# Waits until a datetime
+
+
+def campaign(end_of):
+    def body(context):
+        for day in 3, 7, 14:
+            context.sleep(f"day {day}", end_of(timedelta(days=day)))
+
+    return start(body)
+
+
+def fixed_campaign():
+    now = timezone.now()
+    return campaign(lambda delay: now + delay)
+
+
+@pytest.mark.parametrize("replay", [None, False])
+@pytest.mark.parametrize(("day", "before"), [(3, 0), (7, 1), (14, 2)])
+@not_inline
+def test_sleeps_until_fixed_times_end_at_those_times(backend, day, before, replay):
+    for margin, ended in (-HOUR, before), (HOUR, before + 1):
+        result = fixed_campaign()
+        run_all(at=day * DAY + margin, replay=replay)
+        assert len(steps_of(result)) == ended
+
+
+@pytest.mark.parametrize("end_of", [lambda delay: delay, lambda delay: timezone.now() + delay], ids=["delay", "now"])
+@not_inline
+def test_sleeps_that_count_from_the_present_add_up(backend, end_of):
+    for at, ended in (10 * DAY - HOUR, 1), (10 * DAY + HOUR, 2):
+        result = campaign(end_of)
+        run_all(at=at)
+        assert len(steps_of(result)) == ended
+
+
+@not_inline
+def test_a_sleep_keeps_its_time_from_one_call_to_the_next(backend):
+    result = fixed_campaign()
+    run_one()
+    for at, ended in (4, 1), (6, 1), (8, 2), (13, 2), (15, 3):
+        run_one(at=at * DAY)
+        assert len(steps_of(result)) == ended
+
+
+@not_inline
+def test_the_timeout_of_a_wait_is_a_fixed_time_too(backend):
+    now = timezone.now()
+    result = start(lambda context: [context.sleep("first", 3 * DAY), receive_or_none(context, "paid", now + 7 * DAY)])
+    run_all(at=7 * DAY - HOUR)
+    assert state(result) == "PENDING"
+    run_all(at=7 * DAY + HOUR)
+    assert state(result) == "COMPLETED"
+
+
+@not_inline
+def test_time_is_not_counted_twice_if_the_test_also_moves_the_clock(backend):
+    result = fixed_campaign()
+    run_all()
+    with time_machine.travel(timezone.now() + 6 * DAY):
+        run_all(at=6 * DAY if backend == "real" else None)
+    assert list(steps_of(result)) == ["day 3"]
