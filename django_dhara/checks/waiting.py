@@ -10,10 +10,12 @@ from django.db import DatabaseError
 
 from django_dhara import conf
 from django_dhara.backend import DharaBackend
+from django_dhara.checks.steps import find_changed_steps
 from django_dhara.database import sql
 from django_dhara.stats.compatibility import QUERY_SECONDS, REMEDIES, Mismatch, compare
 
 _IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "backend": "dhara.E028"}
+_KEEP_STEPS = "They would die when they wake. Keep their old path, depending on context.task_result.enqueued_at."
 
 
 def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iterator[CheckMessage]:
@@ -28,12 +30,14 @@ def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iter
             continue
         try:
             report, is_first = compare(execute, backend.alias, options, backends if is_first else ()), False
+            yield from _report(report.mismatches.values(), place)
+            for change in find_changed_steps(execute, backend.alias):
+                yield Warning(change, _KEEP_STEPS, place, "dhara.W032")
         except (DatabaseError, sql.TooSlow) as error:
             message = f"The waiting tasks could not be compared with the code: {error.__cause__ or error}"
             advice = "; run `manage.py migrate` first." * sql.is_not_migrated(error)
             yield Warning(message.splitlines()[0] + advice, hint="Run the check again.", obj=place, id="dhara.W024")
             continue
-        yield from _report(report.mismatches.values(), place)
         if gaps := "; ".join(report.gaps):
             yield Info(f"Not all stored arguments were compared with the code: {gaps}.", obj=place, id="dhara.I001")
 

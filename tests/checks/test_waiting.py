@@ -1,6 +1,7 @@
 """`check --database` and the doctor compare waiting tasks and schedules with the code that is about to be deployed."""
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
 from io import StringIO
@@ -12,7 +13,7 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.runner import DiscoverRunner
 
-from django_dhara import Limit, command, cron, enqueue_many, on, schedules, task
+from django_dhara import Limit, cancel, command, cron, enqueue_many, on, revive, schedules, send, task
 from django_dhara.commands import definition as commands
 from django_dhara.contrib.celery import Celery, _state, chain
 from django_dhara.database import sql
@@ -78,9 +79,9 @@ def test_reports_a_new_required_parameter_while_a_task_sleeps():
     result = deploy(sleeps, takes_context=True).enqueue(1)
     run_all(leave_waiting=True)
     assert check() == []
-    deploy(lambda context, order, carrier: None, takes_context=True)
+    deploy(lambda context, order, carrier: context.sleep("pause", 1), takes_context=True)
     assert check() == [f"(dhara.E025) 1 task of {NAME} ({result.id}): missing a required argument: 'carrier'."]
-    deploy(lambda context, order, carrier="post": None, takes_context=True)
+    deploy(lambda context, order, carrier="post": context.sleep("pause", 1), takes_context=True)
     assert check() == []
 
 
@@ -382,7 +383,7 @@ def test_tables_that_lack_a_column_must_be_migrated_but_a_database_without_table
     connection.cursor().execute("ALTER TABLE dhara_task DROP payload")
     # An error would stop `migrate` itself.
     assert re.search(r"(?s)W024.*could not be compared with the code: column.*migrate", check()[0])
-    connection.cursor().execute("DROP TABLE dhara_task")
+    connection.cursor().execute("DROP TABLE dhara_task, dhara_step")
     assert check() == []
 
 
@@ -401,3 +402,129 @@ def test_reports_positional_arguments_that_have_moved():
     assert not check()
     deploy(lambda account, fee=0, amount=0: None)
     assert "would now go to" in str(check())
+
+
+# The steps of sleeping tasks
+
+
+def campaign(context):
+    context.step("welcome", dict)
+    for day in 3, 7:
+        context.sleep(f"day {day}", day * 86_400)
+
+
+def inserted(context):
+    context.step("welcome", dict)
+    context.step("coupon", dict)
+    for day in 3, 7:
+        context.sleep(f"day {day}", day * 86_400)
+
+
+def inserted_in_the_loop(context):
+    context.step("welcome", dict)
+    for day in 3, 7:
+        context.step(f"coupon {day}", dict)
+        context.sleep(f"day {day}", day * 86_400)
+
+
+async def inserted_async(context):
+    await context.astep("coupon", dict)
+    await context.astep("welcome", dict)
+    await context.asleep("day 3", 1)
+
+
+def inserted_before_a_helper(context):
+    context.step("coupon", dict)
+    campaign(context)
+
+
+def renamed(context):
+    context.step("welcome", lambda: str(context))
+    context.sleep("three days", context.attempt)
+
+
+def appended(context):
+    context.step("welcome", dict)
+    for day in 3, 7:
+        context.sleep(f"day {day}", day * 86_400)
+        context.step(f"coupon {day}", dict)
+
+
+def only_for_new_tasks(context):
+    if context.task_result.enqueued_at.year > 3000:
+        context.step("coupon", dict)
+    context.step("welcome", dict)
+    context.sleep("day 3", 1)
+
+
+def old_path_in_a_helper(context):
+    if context.task_result.enqueued_at.year < 3000:
+        return campaign(context)
+    return context.step("coupon", dict)
+
+
+def computed_names(context):
+    name = "welcome"
+    context.step(name, dict)
+    context.sleep(name="day 3", until=1)
+
+
+@pytest.fixture
+def sleeper():
+    result = deploy(campaign, takes_context=True).enqueue()
+    run_all()
+    assert check() == []
+    return result
+
+
+@pytest.mark.parametrize(
+    ("function", "change"),
+    [
+        (inserted, "'coupon' now comes before 'day 3'"),
+        (inserted_in_the_loop, "'coupon *' now comes before 'day 3'"),
+        (inserted_async, "'coupon' now comes before 'day 3'"),
+        (inserted_before_a_helper, "'coupon' now comes before 'day 3'"),
+        (renamed, "'day 3' is no longer in the code"),
+        *((function, "") for function in (appended, only_for_new_tasks, old_path_in_a_helper, computed_names)),
+    ],
+)
+def test_warns_if_and_only_if_the_task_would_die(sleeper, function, change):
+    deploy(function, takes_context=True)
+    warning = f"(dhara.W032) The steps of {NAME} have probably changed for sleeping tasks such as {sleeper.id}"
+    assert check() == [f"{warning}: {change}."] * bool(change)
+    [result] = run_all(include_scheduled=True, raise_errors=False)
+    assert result.state == ("DEAD" if change else "COMPLETED")
+    assert check() == []
+
+
+def test_an_early_message_is_no_step(sleeper):
+    send(sleeper, "unsubscribed", True)
+    assert check() == []
+
+
+def test_a_canceled_task_does_not_count(sleeper):
+    deploy(inserted, takes_context=True)
+    cancel(sleeper)
+    assert check() == []
+
+
+def test_a_change_that_an_operator_has_accepted_does_not_count(sleeper):
+    def rewritten(context):
+        context.sleep("a month", 30 * 86_400)
+
+    deploy(rewritten, takes_context=True)
+    run_all(at=4 * 86_400, raise_errors=False)
+    assert revive(sleeper, accept_changes=True)
+    run_all()
+    assert check() == []
+
+
+def test_a_step_that_has_failed_counts_as_stored():
+    def persistent(context):
+        with suppress(ZeroDivisionError):
+            context.step("divide", lambda: 1 / 0)
+        context.sleep("pause", 60)
+
+    deploy(persistent, takes_context=True).enqueue()
+    run_all()
+    assert check() == []

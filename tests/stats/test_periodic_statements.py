@@ -55,7 +55,7 @@ NOT_MEASURED = {
         release_keys wait_again wait_for_earlier wait_parts wait_upstreams wake wake_answered""",
     "runs for a request or a command": """
         admin_known admin_states answer cancel compare_again compare_backends compare_counts compare_shapes
-        compare_tables copy count_conflict current_waits dead_letters dead_samples dead_upstreams doctor
+        compare_steps compare_tables copy count_conflict current_waits dead_letters dead_samples dead_upstreams doctor
         failed_upstreams failure_handlers find_resolved flow flow_edges flow_linked flow_nearest flow_others
         flow_outside forget_queue held import imported_schedules imported_tasks key_owners known_queue
         make_probes_due migrating now override pause pause_limit pause_schedule probe_candidates remove_schedule
