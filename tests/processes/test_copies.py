@@ -46,6 +46,7 @@ def restore(column="server_id"):
     assert Origin.objects.update(**{column: F(column) + 1})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("column", ["server_id", "database_id"])
 def test_an_unknown_key_does_not_serve_a_copy(serves, column):
     assert serves("production")

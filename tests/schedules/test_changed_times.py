@@ -39,6 +39,7 @@ def run(now):
     return list(Slot.objects.filter(outcome="STARTED").order_by("slot").values_list("slot", flat=True))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("source", Schedule.Source.values)
 def test_due_slots_survive_a_new_time_zone(source):
     save(cron(MONTHLY, tz="UTC", missed="all"), utc(1, 15), source)

@@ -14,6 +14,8 @@ from tests.chaos.mixed.records import event
 PERMANENT = {"dhara_migration": 1, "dhara_reaper": 1, "dhara_sweep": 1, "dhara_environment": 1, "dhara_queue": 3}
 #: Only a worker that checks for problems drops old alerts, and none may be left at the end.
 PERMANENT |= {"dhara_alert_state": 1, "dhara_alert": 1000}
+#: Workers that start together may each store their key.
+PERMANENT |= {"dhara_origin": 10}
 #: Longer than any record is kept.
 AGE = timedelta(days=400)
 
