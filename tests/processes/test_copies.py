@@ -238,7 +238,7 @@ def test_the_table_identifies_a_database_if_the_server_is_hidden(serves):
     execute = sql.on("default")
     assert serves("service with a privileged role")
     execute("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC", {})
-    execute("GRANT ALL ON dhara_origin TO pg_signal_backend", {})
+    execute("GRANT ALL ON dhara_origin, dhara_environment TO pg_signal_backend", {})
     execute("SET LOCAL ROLE pg_signal_backend", {})
     assert serves("production")
     restore("table_id")
