@@ -84,6 +84,8 @@ class Purpose(IntEnum):
     CUTOFF = auto()
     #: `commit()` stores a checkpoint, before `CUTOFF` has the last word. `savepoint_rollback()` drops it.
     CHECKPOINTS = auto()
+    #: `commit()` and the rollbacks raise if an interruption has broken the transaction, except after `set_rollback()`.
+    INTERRUPTS = auto()
 
 
 class ConnectionState:

@@ -1,6 +1,6 @@
 """Ends the database work of a run that has timed out, has lost its lease or was interrupted.
 
-Python cannot stop a thread, so the function of such a run may go on. *Cutting off* the run keeps it from doing harm:
+The function of such a run may go on, as in a call that blocks. *Cutting off* the run keeps it from doing harm:
 its statements are canceled, its transactions are rolled back, and each further query or commit raises an error.
 Only code that cleans up may still use the database.
 
@@ -105,8 +105,7 @@ def _error_for(run: Run, alias: str = "") -> BaseException:
     record, and its handler would store a failure. `alias` is the database, if a new query or commit is refused.
     """
     assert run.cutoff is not None
-    is_timeout = isinstance(run.cutoff, TaskTimeout) or (isinstance(run.cutoff, Halt) and not run.canceled)
-    if is_timeout and alias and not (run.is_atomic and alias == run.options.database):
+    if run.timed_out and not run.lost and alias and not (run.is_atomic and alias == run.options.database):
         problem = "sent a query after its timeout, so its last work may be unrecorded, and a retry may repeat it."
         remedy = "Give calls to other systems an idempotency key, and a shorter timeout than the task's."
         run.add_warning(new_warning(WarningKind.QUERY_REFUSED, f"Run {run.claim.lease} {problem} {remedy}"))
@@ -124,8 +123,18 @@ def _error_for(run: Run, alias: str = "") -> BaseException:
 
 
 def _is_cleaning_up() -> bool:
-    errors = exception_chain(sys.exception(), TimeoutError)  # `asyncio.timeout()` has a CancelledError of its own
-    return any(isinstance(error, _STOP_ERRORS) for error in errors) or monotonic() < _cleanup_ends.get()
+    return is_stop_error(sys.exception()) or monotonic() < _cleanup_ends.get()
+
+
+def is_stop_error(error: BaseException | None) -> bool:
+    errors = exception_chain(error, TimeoutError)  # `asyncio.timeout()` has a CancelledError of its own
+    return any(isinstance(each, _STOP_ERRORS) for each in errors)
+
+
+def note_interruption(run: Run | None) -> None:
+    """Call this before raising an exception in the function, which may break its open transactions."""
+    for usage in run.usages.copy() if run else ():
+        usage.is_interrupted = not usage.connection.autocommit
 
 
 def _aliases_in_callbacks(run: Run) -> set[str]:
@@ -160,10 +169,10 @@ def _call_for(run: Run, cleanup_ends: float, job: Callable[..., Any], /, *args: 
 
 
 class Usage:
-    """Records which run uses a Django connection. Other threads change it only in `abort()`."""
+    """Records which run uses a Django connection. Other threads only abort or interrupt its work."""
 
     def __init__(self, connection: Any) -> None:
-        self._connection, self._state, self.alias = connection, state_of(connection), connection.alias
+        self.connection, self._state, self.alias = connection, state_of(connection), connection.alias
         #: Held during an abort, so that the session is not closed, passed on or used for cleanup in the meantime.
         self.lock = threading.RLock()
         self.run: Run | None = None
@@ -175,17 +184,19 @@ class Usage:
         self.runs_callbacks = False
         #: True if Django is still in a transaction that an abort has rolled back.
         self.is_rolled_back = False
+        #: True if we have raised an exception during the current transaction; see `connections/lost_writes.py`.
+        self.is_interrupted = False
         self._is_aborted = False
 
     @property
     def pool_size(self) -> int:
         """The maximum size of the pool from which the session comes, or 0."""
-        pool = self._connection.connection is not None and getattr(self._connection, "pool", None)
+        pool = self.connection.connection is not None and getattr(self.connection, "pool", None)
         return getattr(pool, "max_size", 0)
 
     def begin_session(self) -> None:
         """Give a connection that has just been opened to the active run."""
-        self.is_rolled_back = False
+        self.is_rolled_back = self.is_interrupted = False
         self.pass_to(active_run.get())
 
     def pass_to(self, run: Run | None) -> None:
@@ -201,12 +212,8 @@ class Usage:
         if (run := active_run.get()) is not self.run:
             self.pass_to(run)
         self.is_querying = True
-        if run is None or not run.stop_reasons:
-            return
-        if run.cutoff is not None:
+        if run is not None and run.cutoff is not None:
             self._abort_now(run)
-        elif _cleanup_ends.get() and not self._has_transaction():
-            self._is_aborted = True  # a coroutine has begun its cleanup before it is known whether a retry follows
 
     def explain_failure(self, error: Exception) -> None:
         """Raise the run's own error if a statement has failed because the run was cut off."""
@@ -260,7 +267,7 @@ def find_exhausted_pool(runs: Iterable[Run]) -> str | None:
     return next((alias for (alias, size), count in held.items() if 0 < size <= count), None)
 
 
-def _usage_of(connection: Any) -> Usage:
+def usage_of(connection: Any) -> Usage:
     usage = state_of(connection).usage
     assert usage is not None
     return usage
@@ -268,7 +275,7 @@ def _usage_of(connection: Any) -> Usage:
 
 def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
     """Wrap `commit()` with the same check as queries. The rest of an aborted transaction is never committed."""
-    usage = _usage_of(connection)
+    usage = usage_of(connection)
     try:
         usage.before_statement()
         run = usage.run if usage.run is not None and usage.run.cutoff is not None else None
@@ -289,7 +296,7 @@ def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
 
 def end_transaction(connection: Any, end: Callable[[], None]) -> None:
     """Wrap `rollback()` or `close()`, so that it waits for an abort that is under way."""
-    usage = _usage_of(connection)
+    usage = usage_of(connection)
     usage.is_querying = False
     with usage.lock:
         end()
@@ -298,7 +305,7 @@ def end_transaction(connection: Any, end: Callable[[], None]) -> None:
 
 def note_callbacks(connection: Any, call_callbacks: Callable[[], None]) -> None:
     """Wrap the method that calls the `on_commit` callbacks, which may use the database even after a cutoff."""
-    usage = _usage_of(connection)
+    usage = usage_of(connection)
     before, usage.runs_callbacks = usage.runs_callbacks, True
     try:
         call_callbacks()

@@ -3,7 +3,7 @@
 - A soft timeout raises `SoftTimeout` once, so that the function can save its work. In a coroutine, it is raised at the
   current `await`. On the main thread, where a child process runs its functions, it is raised by a signal handler,
   which also interrupts blocking calls. On other threads it is raised the next time they run Python code.
-- The end of a drain raises `CancelledError` on a thread, in the same way.
+- A cutoff raises `CancelledError` on a thread, in the same way. Both also reach a coroutine's `sync_to_async` calls.
 - A cancellation raises `CancelledError` in a child process, in such a way that its connections stay usable.
 """
 
@@ -17,43 +17,23 @@ import threading
 from asyncio import CancelledError
 from collections.abc import Callable, Coroutine
 from functools import cache, wraps
+from math import inf
 from time import monotonic, sleep
-from traceback import walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from psycopg import Cursor, ServerCursor
 
 from django_dhara.errors import SoftTimeout
-from django_dhara.run import greenlets
+from django_dhara.run import cutoff, greenlets
 from django_dhara.run.host import stacks
+from django_dhara.run.safe_places import frames_from, is_fragile, is_in_package, is_own_code, is_write, would_swallow
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
-#: How often, in seconds, the watcher thread checks for expired soft timeouts while any are active.
+#: How often, in seconds, the watcher thread checks the alarms while any are set.
 CHECK_SECONDS = 0.02
-#: `SoftTimeout` is not raised inside these packages. It could break a connection that the function needs to save its
-#: work, and `logging` would swallow it. The exception is delayed until the function leaves these packages or
-#: `raise_if_due` is called.
-_UNINTERRUPTIBLE = (
-    "psycopg",
-    "psycopg_binary",
-    "psycopg_c",
-    "psycopg_pool",
-    "psycopg2",
-    "django.db.backends",
-    "django.db.transaction",
-    "django_dhara.logs",
-    "django_dhara.run.connections",
-    "django_dhara.run.context",
-    "django_dhara.run.cutoff",
-    "importlib",
-    "logging",
-)
-#: `SoftTimeout` is not raised inside these Django functions, because they would swallow it or skip the remaining
-#: `on_commit` callbacks.
-_CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 #: A log line passes through these on its way from the function to the `Reporter`.
 _LOG_PACKAGES = ("logging", "django_dhara.logs", "django_dhara.run.state")
 
@@ -62,66 +42,124 @@ _DATABASE_PACKAGES = ("psycopg", "django.db.backends", "django.db.transaction")
 #: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
 MAX_POSTPONED_SECONDS = 1.0
 
-#: Each thread's deadline, as a monotonic time. To ensure that `SoftTimeout` is raised only once, the exception may only
-#: be raised by the code that removes the thread's entry.
-_alarms: dict[int, float] = {}
+#: Each thread's alarm. To ensure that its exception is raised only once, only the code that removes the entry may do so.
+_alarms: dict[int, Alarm] = {}
 _lock = threading.Lock()
 _watcher: threading.Thread | None = None
 
 
-# -------------------------------------------------------------------------------------------------------- soft timeouts
+# --------------------------------------------------------------------------------------------------------------- alarms
 
 
-def call_with_soft_timeout(seconds: float, function: Callable[[], Any]) -> Any:
+class Alarm:
+    """Raises an exception in one synchronous call, and never after it. Any thread may set it, even before the call."""
+
+    def __init__(self) -> None:
+        self.error: type[BaseException] = SoftTimeout
+        self.due, self._thread = inf, 0
+        self._run: Run | None = None
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """`set()` writes `due` before it reads `_thread`. This does the opposite, so it rarely needs the lock."""
+        self._thread = thread = threading.get_ident()
+        try:
+            if self.error is CancelledError:
+                raise CancelledError
+            if self.due < inf:
+                with _lock:
+                    self._watch()
+            return function()
+        finally:
+            self._thread = 0
+            if self.due < inf:
+                with _lock:  # if another thread has scheduled the exception, it has been raised by now
+                    _alarms.pop(thread, None)
+                    self._run = None  # which refers to this alarm
+
+    def set(self, error: type[BaseException], seconds: float = 0.0) -> None:
+        """Have this exception raised after a delay. Nothing follows a CancelledError, so that the call can clean up."""
+        _patch_cursors()
+        with _lock:
+            if self.error is not CancelledError:
+                self.error, self.due, self._run = error, monotonic() + seconds, cutoff.active_run.get()
+                self._watch()
+
+    def _watch(self) -> None:
+        global _watcher
+        if thread := self._thread:
+            _alarms[thread] = self
+            _interrupt_thread(thread)
+        if _alarms and (_watcher is None or not _watcher.is_alive()):
+            _watcher = threading.Thread(target=_watch_alarms, name="dhara-alarms", daemon=True)
+            _watcher.start()
+
+    def can_raise_in(self, frame: FrameType | None) -> bool:
+        """Whether this frame is inside the call, and not inside code that must not be interrupted."""
+        if self.error is CancelledError and is_own_code(frame):
+            return False
+        for each in frames_from(frame):
+            if each.f_globals is globals():
+                return each.f_code is Alarm.call.__code__ and each is not frame
+            if is_fragile(each) or (self.error is SoftTimeout and is_write(each)):
+                break
+        return False
+
+    def take(self) -> bool:
+        """Return whether the caller must now raise the exception."""
+        if is_taken := _alarms.pop(self._thread, None) is not None:
+            cutoff.note_interruption(self._run)
+        return is_taken
+
+
+def call_with_soft_timeout(seconds: float, function: Callable[[], Any], alarm: Alarm | None = None) -> Any:
     """Call a synchronous function with a soft timeout."""
-    _patch_cursors()
+    alarm = alarm or Alarm()
     handler = signal.signal(signal.SIGUSR1, _on_signal) if _gets_signals(threading.get_ident()) else None
     try:
         with greenlets.on_resume(_raise_if_safe):
-            try:
-                _set_alarm(seconds)
-                return function()
-            finally:
-                # If the watcher thread has scheduled a SoftTimeout, it has been raised by now and cannot affect the
-                # next run.
-                with _lock:
-                    _alarms.pop(threading.get_ident(), None)
+            alarm.set(SoftTimeout, seconds)
+            return alarm.call(function)
     finally:
         if handler is not None:
             signal.signal(signal.SIGUSR1, handler)
 
 
 def raise_if_due() -> None:
-    """Raise SoftTimeout if this thread's deadline has passed.
+    """Raise SoftTimeout if this thread's deadline has passed. During a write of the ORM, do so before the next one.
 
-    Call this before entering code that must not be interrupted (see `_UNINTERRUPTIBLE`). If a function spends nearly
-    all of its time in such code, the watcher thread may never get a chance to interrupt it.
+    Call this before entering code that must not be interrupted (see `safe_places.py`). If a function spends nearly all
+    of its time in such code, the watcher thread may never get a chance to interrupt it.
     """
-    if not (_alarms and _is_due(thread := threading.get_ident())):
+    if not (_alarms and (alarm := _due_alarm(threading.get_ident())) and alarm.error is SoftTimeout):
         return
-    if not would_be_swallowed() and _alarms.pop(thread, None) is not None:
+    frames = list(frames_from(sys._getframe()))  # noqa: SLF001
+    if any(map(is_write, frames)):
+        if sys.getprofile() is None:
+            sys.setprofile(_raise_before_write)
+    elif not any(map(would_swallow, frames)) and alarm.take():
         raise SoftTimeout
+
+
+def _raise_before_write(frame: FrameType, event: str, argument: object) -> None:
+    """A profile function, because Django has no hook before a write. Python removes it when it raises."""
+    if threading.get_ident() not in _alarms:
+        sys.setprofile(None)
+    elif event == "call" and is_write(frame):
+        _raise_if_safe(frame.f_back)
 
 
 def raise_after_logging() -> None:
     """Like `raise_if_due`, for a `Reporter` that has just received a log line. All handlers have finished by then."""
-    if not (_alarms and _is_due(thread := threading.get_ident())):
-        return
-    frames = (frame for frame, _ in walk_stack(sys._getframe(2)))  # noqa: SLF001
-    caller = next((frame for frame in frames if not _is_in_package(frame, *_LOG_PACKAGES)), None)
-    if _can_raise_in(caller) and _alarms.pop(thread, None) is not None:
-        raise SoftTimeout
-
-
-def would_be_swallowed() -> bool:
-    """Return whether this thread is in a callback or log handler, where an exception would not reach the task."""
-    frames = walk_stack(sys._getframe())  # noqa: SLF001
-    return any(frame.f_code.co_name in _CALLBACKS or _is_in_package(frame, "logging") for frame, _ in frames)
+    if _alarms and (alarm := _due_alarm(threading.get_ident())):
+        frames = frames_from(sys._getframe(2))  # noqa: SLF001
+        caller = next((frame for frame in frames if not is_in_package(frame, *_LOG_PACKAGES)), None)
+        if alarm.can_raise_in(caller) and alarm.take():
+            raise alarm.error
 
 
 @cache
 def _patch_cursors() -> None:
-    """Patch psycopg's cursors to call `raise_if_due`. This happens the first time the process uses a soft timeout.
+    """Patch psycopg's cursors to raise the exception of a due alarm. This happens when the process sets its first one.
 
     The patch is needed for connections that a task function opens itself, because they bypass Django's execute
     wrappers. The watcher thread cannot interrupt such a function either: a thread that runs queries back to back
@@ -134,26 +172,16 @@ def _patch_cursors() -> None:
 def _with_deadline_check(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if _alarms and _is_due(threading.get_ident()):
+        if _alarms and _due_alarm(threading.get_ident()):
             caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
             if (
-                caller and _is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute"
+                caller and is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute"
             ):  # the method was called by psycopg's `Connection.execute()`
                 caller = caller.f_back
-            if _can_raise_in(caller):
-                raise_if_due()
+            _raise_if_safe(caller)
         return method(*args, **kwargs)
 
     return wrapper
-
-
-def _set_alarm(seconds: float) -> None:
-    global _watcher
-    with _lock:
-        _alarms[threading.get_ident()] = monotonic() + seconds
-        if _watcher is None or not _watcher.is_alive():
-            _watcher = threading.Thread(target=_watch_alarms, name="dhara-soft-timeout", daemon=True)
-            _watcher.start()
 
 
 def _watch_alarms() -> None:
@@ -164,12 +192,16 @@ def _watch_alarms() -> None:
             if not _alarms:
                 _watcher = None
                 return
-            for thread in filter(_is_due, list(_alarms)):
+            for thread in list(_alarms):
                 _interrupt_thread(thread)
 
 
-def _is_due(thread: int) -> bool:
-    return monotonic() >= _alarms.get(thread, float("inf"))
+def _due_alarm(thread: int) -> Alarm | None:
+    """Return the thread's alarm if it is due. It waits while the function cleans up after another reason to stop."""
+    if (alarm := _alarms.get(thread)) is None or monotonic() < alarm.due:
+        return None
+    handled: Any = sys._current_exceptions().get(thread)  # noqa: SLF001
+    return None if cutoff.is_stop_error(handled if sys.version_info >= (3, 12) else handled and handled[1]) else alarm
 
 
 def _gets_signals(thread: int) -> bool:
@@ -178,10 +210,17 @@ def _gets_signals(thread: int) -> bool:
 
 
 def _interrupt_thread(thread: int) -> None:
+    """The other thread may move on while its stack is examined, so its frame is read again at the end."""
+    if (alarm := _due_alarm(thread)) is None:
+        return
     if _gets_signals(thread):
         signal.pthread_kill(thread, signal.SIGUSR1)
-    elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None) is not None:  # noqa: SLF001
-        _raise_on_thread(thread, SoftTimeout)
+    elif alarm.can_raise_in(frame := _frame_of(thread)) and frame is _frame_of(thread) and alarm.take():
+        _raise_on_thread(thread, alarm.error)
+
+
+def _frame_of(thread: int) -> FrameType | None:
+    return sys._current_frames().get(thread)  # noqa: SLF001
 
 
 def _raise_on_thread(thread: int, exception: type[BaseException]) -> None:
@@ -193,31 +232,17 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 def _raise_if_safe(frame: FrameType | None) -> None:
-    thread = threading.get_ident()
-    if _is_due(thread) and _can_raise_in(frame) and not would_be_swallowed() and _alarms.pop(thread, None) is not None:
-        greenlets.raise_in_function(SoftTimeout)
+    alarm, own_frames = _due_alarm(threading.get_ident()), frames_from(sys._getframe())  # noqa: SLF001
+    if alarm and alarm.can_raise_in(frame) and not any(map(would_swallow, own_frames)) and alarm.take():
+        greenlets.raise_in_function(alarm.error)
 
 
-def _can_raise_in(frame: FrameType | None) -> bool:
-    """Whether this frame is inside the task function, and not inside code that must not be interrupted."""
-    for depth, (stack_frame, _) in enumerate(walk_stack(frame) if frame else ()):
-        if stack_frame.f_globals is globals():
-            return stack_frame.f_code is call_with_soft_timeout.__code__ and depth > 0
-        if _is_in_package(stack_frame, "django_dhara.run.execution") and stack_frame.f_code.co_name == "_call":
-            return True
-        if _is_in_package(stack_frame, *_UNINTERRUPTIBLE) or stack_frame.f_code.co_name in _CALLBACKS:
-            break
-    return False
+# ----------------------------------------------------------------------------------------------------------- coroutines
 
 
-def _is_in_package(frame: FrameType, *packages: str) -> bool:
-    module = f"{frame.f_globals.get('__name__')}."
-    return any(module.startswith(f"{package}.") for package in packages)
-
-
-async def acall_with_soft_timeout(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Await a coroutine with a soft timeout."""
-    timed_coroutine = _TimedCoroutine(coroutine)
+async def acall_with_soft_timeout(seconds: float, coroutine: Coroutine[Any, Any, Any], thread: Any = None) -> Any:
+    """Await a coroutine with a soft timeout. `thread` is the `BorrowedThread` for its `sync_to_async` calls."""
+    timed_coroutine = _TimedCoroutine(coroutine, thread.alarms if thread else {})
     timer = asyncio.get_running_loop().call_later(seconds, timed_coroutine.expire)
     try:
         return await timed_coroutine
@@ -233,11 +258,12 @@ class _TimedCoroutine:
     """Wraps a coroutine to deliver a soft timeout.
 
     In asyncio only cancellation can interrupt an `await`, so this cancels the asyncio task and then converts that
-    cancellation to SoftTimeout.
+    cancellation to SoftTimeout. A `sync_to_async` call that is no longer awaited gets the exception too, because the
+    calls with which the function saves its work would wait for it.
     """
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._coroutine = coroutine
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], alarms: dict[Alarm, Any]) -> None:
+        self._coroutine, self._alarms = coroutine, alarms
         self._task: Any = asyncio.current_task()
         self._has_expired = False
 
@@ -252,6 +278,13 @@ class _TimedCoroutine:
 
     def expire(self) -> None:
         self._has_expired = self._task.cancel()
+        self._task.get_loop().call_later(CHECK_SECONDS, self._stop_calls, self._alarms.copy())
+
+    def _stop_calls(self, alarms: dict[Alarm, Any]) -> None:
+        """By now, the cancellation has reached every asyncio task that is not shielded from it."""
+        for alarm, caller in alarms.items():
+            if caller is self._task or (caller and caller.cancelling()):
+                alarm.set(SoftTimeout)
 
     def throw(self, error: BaseException) -> Any:
         # A TaskGroup only cancels its subtasks if it receives a real CancelledError.
@@ -264,27 +297,6 @@ class _TimedCoroutine:
         """Return whether the soft timeout was the only cause of the cancellation. This returns True at most once."""
         has_expired, self._has_expired = self._has_expired, False
         return has_expired and not self._task.uncancel()
-
-
-# -------------------------------------------------------------------------------------------------------- interruptions
-
-
-def interrupt_thread(run: Run, seconds: float) -> None:
-    """Raise CancelledError in a function on a thread. Wait up to `seconds` for a place where that does no harm."""
-    thread, deadline = run.thread or 0, monotonic() + seconds
-    while run.ended is None and not run.was_stopped and monotonic() < deadline:
-        with _lock:
-            if _can_raise_in(sys._current_frames().get(thread)) and not run.was_stopped:  # noqa: SLF001
-                run.was_stopped = True
-                _alarms.pop(thread, None)
-                _raise_on_thread(thread, CancelledError)
-        sleep(CHECK_SECONDS)
-
-
-def stop_interrupting(run: Run) -> None:
-    """Call this when the function has ended. If `interrupt_thread` has scheduled an exception, it is raised by now."""
-    with _lock:
-        run.was_stopped = True
 
 
 # -------------------------------------------------------------------------------------------------------- cancellations
@@ -329,6 +341,7 @@ class Canceler:
         if run is not None and self._is_running(run) and not run.was_stopped:
             run.was_stopped = True
             run.note_stop_seen()
+            cutoff.note_interruption(run)
             greenlets.raise_in_function(exception)
 
 
@@ -347,8 +360,8 @@ def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
     """
     if frame is None:
         return CancelledError
-    is_waiting = _is_in_package(frame, "psycopg.connection") and frame.f_code.co_name == "wait"
-    if is_waiting or _is_in_package(frame, "psycopg.waiting"):
+    is_waiting = is_in_package(frame, "psycopg.connection") and frame.f_code.co_name == "wait"
+    if is_waiting or is_in_package(frame, "psycopg.waiting"):
         return QueryInterrupted
-    is_in_database = any(_is_in_package(caller, *_DATABASE_PACKAGES) for caller, _ in walk_stack(frame))
+    is_in_database = any(is_in_package(caller, *_DATABASE_PACKAGES) for caller in frames_from(frame))
     return None if is_in_database else CancelledError

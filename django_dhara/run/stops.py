@@ -94,7 +94,7 @@ RESPONSES = {
         Place.SHARED_CHILD: Response(Means.RAISE_ONCE, None, inf),
     },
     Stop.LEASE_LOST: {
-        Place.THREAD: Response(Means.NOTHING, LeaseLost, inf),
+        Place.THREAD: Response(Means.RAISE, CancelledError, inf),
         Place.EVENT_LOOP: Response(Means.RAISE, LeaseLost, inf),
         Place.CHILD: Response(Means.RAISE_ONCE, CancelledError, "cancel_seconds"),
         Place.SHARED_CHILD: Response(Means.RAISE_ONCE, LeaseLost, CLEANUP_SECONDS),
@@ -107,7 +107,7 @@ RESPONSES = {
     },
     Stop.CLEANUP_OVERDUE: {Place.CHILD: Response(Means.KILL, Halt, 0.0)},
     Stop.TIMED_OUT: {
-        Place.THREAD: Response(Means.NOTHING, TaskTimeout, 0.0),
+        Place.THREAD: Response(Means.RAISE, CancelledError, 2.0),
         Place.EVENT_LOOP: Response(Means.RAISE, TaskTimeout, 2.0),
         Place.CHILD: Response(Means.KILL, Halt, 0.0),
         Place.SHARED_CHILD: Response(Means.RAISE, TaskTimeout, CLEANUP_SECONDS),
@@ -128,19 +128,19 @@ def cause_of(reasons: frozenset[Stop]) -> Stop | None:
 
 
 def respond(
-    run: Run, reason: Stop, place: Place, raise_canceled: Callable[[Run], None] | None, *, was_stopping: bool = False
+    run: Run, reason: Stop, place: Place, raise_canceled: Callable[[Run], None], *, was_stopping: bool = False
 ) -> None:
     """Cut the run off, and raise CancelledError in its function, as far as the table says so.
 
     Args:
-        raise_canceled: raises that error in this place. It is None if that has been done already.
+        raise_canceled: raises that error in this place.
         was_stopping: whether the run had an earlier reason other than a drain.
     """
     means, error, _ = RESPONSES[reason][place]
     must_raise = means is Means.RAISE or (means is Means.RAISE_ONCE and not was_stopping)
     if error is not None:
         cutoff.cut_off(run, error(_MESSAGES[reason].format(run=run)), raise_canceled if must_raise else None)
-    elif must_raise and raise_canceled is not None:
+    elif must_raise:
         raise_canceled(run)
 
 

@@ -270,11 +270,13 @@ class ClaimedRuns:
     def _time_out(self, run: Run) -> None:
         """active -> overdue; lost -> done.
 
-        `timeouts.end_run()` cuts the run off and builds its outcome. That may call user code, so it has its own thread.
+        The run is cut off. Building its outcome may call user code, so `timeouts.end_run()` has its own thread.
         """
         run.stop_reasons |= {Stop.TIMED_OUT}
         executor = self.dispatcher.executor_of(run)
         traceback = executor.get_traceback(run)
+        if run.cutoff is None:
+            self._respond(run, Stop.TIMED_OUT)
         if not executor.time_out(run):
             self._unstopped[run] = monotonic() + stops.grace_seconds(Stop.TIMED_OUT, executor.location, run.options)
         self._move(run, Phase.DONE if run.lost else Phase.OVERDUE)

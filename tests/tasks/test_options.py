@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import pickle
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -251,13 +250,22 @@ def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
     assert not interrupts._alarms
 
 
-def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch):
+def assert_postpones_a_soft_timeout(monkeypatch, action):
+    def call():
+        action()
+        with pytest.raises(SoftTimeout):
+            interrupts.raise_if_due()
+
     monkeypatch.setattr(interrupts, "_interrupt_thread", lambda thread: None)
-    monkeypatch.setattr(interrupts, "_alarms", {threading.get_ident(): 0.0})
-    with transaction.atomic():
-        transaction.on_commit(interrupts.raise_if_due)
-    with pytest.raises(SoftTimeout):
-        interrupts.raise_if_due()
+    interrupts.call_with_soft_timeout(0.0, call)
+
+
+def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch):
+    def commit():
+        with transaction.atomic():
+            transaction.on_commit(interrupts.raise_if_due)
+
+    assert_postpones_a_soft_timeout(monkeypatch, commit)
 
 
 def test_a_soft_timeout_is_not_swallowed_by_logging():
@@ -283,11 +291,8 @@ def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(mod
 
 
 def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypatch):
-    monkeypatch.setattr(interrupts, "_interrupt_thread", lambda thread: None)
-    monkeypatch.setattr(interrupts, "_alarms", {threading.get_ident(): 0.0})
-    logging.StreamHandler(SimpleNamespace(write=lambda text: interrupts.raise_if_due())).emit(logging.makeLogRecord({}))
-    with pytest.raises(SoftTimeout):
-        interrupts.raise_if_due()
+    handler = logging.StreamHandler(SimpleNamespace(write=lambda text: interrupts.raise_if_due()))
+    assert_postpones_a_soft_timeout(monkeypatch, lambda: handler.emit(logging.makeLogRecord({})))
 
 
 def test_a_soft_timeout_stops_the_tasks_of_a_group():

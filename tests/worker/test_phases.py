@@ -35,7 +35,7 @@ EVENTS = (
 
 
 class ManualExecutor(PlainExecutor):
-    def _free_slot(self, run):
+    def time_out(self, run):
         return False
 
 

@@ -38,7 +38,7 @@ from django_dhara.database import abort, failover, spare_connections
 from django_dhara.database.connection_state import Condition, Purpose, state_of
 from django_dhara.database.transactions import has_uncommitted_writes
 from django_dhara.run import cutoff
-from django_dhara.run.connections import statements
+from django_dhara.run.connections import lost_writes, statements
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
@@ -113,6 +113,7 @@ def _watch_connection(connection: Any, **kwargs: Any) -> None:
             close=cutoff.end_transaction,
             run_and_clear_commit_hooks=cutoff.note_callbacks,
         )
+        lost_writes.watch_transactions(connection)
         _thread_state.lifetime = lifetime = _thread_state.lifetime or threading.Event()
         weakref.finalize(lifetime, _close_left_behind, weakref.ref(connection), os.getpid()).atexit = False
     state.usage.begin_session()

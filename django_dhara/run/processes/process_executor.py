@@ -150,7 +150,7 @@ class ProcessExecutor(PlainExecutor):
     def take_back(self) -> list[Run]:
         return [run for child in list(self._children) for run in child.take_back()] + super().take_back()
 
-    def _free_slot(self, run: Run) -> bool:
+    def time_out(self, run: Run) -> bool:
         """Leave a timed-out run to the thread that serves its child, which kills the child and starts a new one.
 
         A function is first imported in the worker's own process. If the run times out during that import, its thread is

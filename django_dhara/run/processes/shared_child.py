@@ -72,7 +72,7 @@ class SharedChild(Executor):
         with self._lock:
             return [] if self._is_serving else self.take_back()
 
-    def _free_slot(self, run: Run) -> bool:
+    def time_out(self, run: Run) -> bool:
         """Return True, because the function at the latest ends with the child."""
         return True
 

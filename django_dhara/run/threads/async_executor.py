@@ -122,7 +122,7 @@ class AsyncExecutor(Executor):
         self._is_waking = False  # reset before checking for runs, so that the next `submit()` wakes the loop
         self._start_waiting_runs()
 
-    def _free_slot(self, run: Run) -> bool:
+    def time_out(self, run: Run) -> bool:
         """Return False, because a coroutine may not stop immediately."""
         return False
 
@@ -226,6 +226,8 @@ class AsyncExecutor(Executor):
         if run in self._tasks:
             cutoff.allow_cleanup_queries(run, self._contexts[run])
             self._tasks[run].cancel()
+            for alarm in run.sync_context.alarms.copy() if run.cutoff and run.sync_context else ():
+                alarm.set(asyncio.CancelledError)
 
     async def _run(self, run: Run, thread: BorrowedThread) -> None:
         run.picked = monotonic()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextvars
 import threading
+from asyncio import CancelledError
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -18,12 +19,12 @@ from types import TracebackType
 
 from django.urls import get_script_prefix, set_script_prefix
 
-from django_dhara.run import execution, interrupts
+from django_dhara.run import execution
 from django_dhara.run.connections import isolation
 from django_dhara.run.connections.lost_writes import outcome_after_rollback
-from django_dhara.run.host import background, stacks, stuck_handlers
+from django_dhara.run.host import stacks, stuck_handlers
 from django_dhara.run.state import Run
-from django_dhara.run.stops import RESPONSES, Means, Place, Stop, grace_seconds
+from django_dhara.run.stops import Place
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
 
@@ -71,12 +72,7 @@ class Executor:
         raise NotImplementedError
 
     def time_out(self, run: Run) -> bool:
-        """Begin to stop a run that has timed out, and make room for another. Return whether it is certain to stop."""
-        if RESPONSES[Stop.TIMED_OUT][self.location].means is Means.RAISE:
-            self.raise_canceled(run)
-        return self._free_slot(run)
-
-    def _free_slot(self, run: Run) -> bool:
+        """Make room for another run, because this one has timed out. Return whether its function is certain to stop."""
         raise NotImplementedError
 
     def raise_canceled(self, run: Run) -> None:
@@ -238,14 +234,13 @@ class ThreadExecutor(PlainExecutor):
         for _ in range(size):
             self._start_thread()
 
-    def _free_slot(self, run: Run) -> bool:
-        """Start a replacement thread, because a thread that is stuck in a function cannot be stopped."""
+    def time_out(self, run: Run) -> bool:
+        """Start a replacement thread, because the function may be in a call that blocks."""
         self._start_thread()
         return False
 
     def raise_canceled(self, run: Run) -> None:
-        seconds = grace_seconds(Stop.INTERRUPTED, self.location, run.options)
-        background.start(partial(interrupts.interrupt_thread, run, seconds))
+        run.alarm.set(CancelledError)
 
     def _start_thread(self) -> None:
         start_thread("dhara-run", self._serve, self._fail)
@@ -309,8 +304,6 @@ def _call_on_this_thread(run: Run) -> Outcome:
     isolation.begin(run)
     isolation.before_run()
     outcome = execution.execute(run)
-    if run.stop_reasons:
-        interrupts.stop_interrupting(run)
     run.ended = monotonic()
     run.has_left_loop = isolation.leave_event_loop(run.claim.function)
     databases = isolation.after_run(run.claim.function, reuse=run.options.reuse_connections)

@@ -6,6 +6,7 @@ also start a thread for each function, but that takes longer than a typical quer
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
+
+from django_dhara.run.interrupts import Alarm
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -61,6 +64,8 @@ class BorrowedThread(Executor):
     def __init__(self) -> None:
         self._calls: _Calls | None = None
         self._latest: Future[Any] | None = None
+        #: The alarm of each call that has not returned, with the asyncio task that has made the call.
+        self.alarms: dict[Alarm, asyncio.Task[Any] | None] = {}
 
     @property
     def is_used(self) -> bool:
@@ -70,7 +75,9 @@ class BorrowedThread(Executor):
         if self._calls is None:
             self._calls = _borrow()
         future: Future[T] = Future()
-        call = partial(function, *args, **kwargs)
+        self.alarms[alarm := Alarm()] = asyncio.current_task()
+        future.add_done_callback(lambda _: self.alarms.pop(alarm))
+        call = partial(alarm.call, partial(function, *args, **kwargs))
         if self._latest not in _pending:  # otherwise, the call also waits for the earlier ones
             call = partial(_call_and_measure, call, monotonic())
         _pending.discard(self._latest)
