@@ -259,8 +259,7 @@ class ChildDied(Recorded):
 class TaskTimeout(Recorded, TimeoutError):
     """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
 
-    If the task will be retried while the timed-out function is still running on a thread, the function's next database
-    query raises this exception. If the function swallows it, later queries raise CancelledError.
+    The function itself gets CancelledError. The queries that a coroutine has started raise this exception.
     """
 
 

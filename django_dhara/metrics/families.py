@@ -118,7 +118,7 @@ class WorkerFamilies(Collector):
         inflight = {("running",): load.running, ("waiting",): load.waiting, ("ended",): load.ended}
         text = "Tasks in this worker, by state: running, waiting to start, or ended but not yet saved."
         yield gauge("dhara_worker_inflight", text, ("state",), inflight)
-        text = "Threads that are still running a timed-out task and cannot be stopped."
+        text = "Threads that are still running a timed-out task."
         yield gauge("dhara_worker_abandoned_threads", text, (), {(): load.abandoned})
         text = "Signals and log records that are waiting to be delivered."
         yield gauge("dhara_worker_waiting_signals", text, (), {(): load.receivers})

@@ -42,7 +42,7 @@ _DATABASE_PACKAGES = ("psycopg", "django.db.backends", "django.db.transaction")
 #: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
 MAX_POSTPONED_SECONDS = 1.0
 
-#: Each thread's alarm. To ensure that its exception is raised only once, only the code that removes the entry may do so.
+#: Each thread's alarm. Only the code that removes an entry may raise its exception, so that happens once.
 _alarms: dict[int, Alarm] = {}
 _lock = threading.Lock()
 _watcher: threading.Thread | None = None

@@ -63,7 +63,7 @@ def save_and_wait(context, folder):
             context.save_checkpoint("row")
             Path(folder, "saved").touch()
             wait_for(Path(folder, "go"))
-    except LeaseLost:
+    except (LeaseLost, asyncio.CancelledError):
         mark("refused")
 
 
@@ -78,7 +78,7 @@ def outstay(folder, then):
             wait_for(Path(folder, "go"))
             if then == "query":
                 mark("after")
-    except TaskTimeout:
+    except (TaskTimeout, asyncio.CancelledError):
         mark("stopped")
         raise
     finally:
@@ -95,7 +95,7 @@ def overdue_atomic(folder, then):
     try:
         wait_for(Path(folder, "go"))
         mark("after")
-    except TaskTimeout:
+    except (TaskTimeout, asyncio.CancelledError):
         Path(folder, "stopped").touch()
         raise
 

@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 
 from django_dhara import task
-from django_dhara.errors import SoftTimeout, TaskTimeout
+from django_dhara.errors import SoftTimeout
 from tests.app.leaky import wait_for
 from tests.app.models import Book, Effect
 from tests.app.tasks import amark, mark
@@ -28,6 +28,13 @@ def never_return():
     while True:
         with suppress(BaseException):
             time.sleep(600)
+
+
+def outlast(folder):
+    """Ignore the exception that ends the run, and wait until the test creates a file."""
+    with suppress(asyncio.CancelledError):
+        wait_for("/nowhere")
+    wait_for(Path(folder, "go"))
 
 
 def hold(book, how, program=None):
@@ -85,7 +92,7 @@ def copy_in_debug_mode(name):
 
 @task(backoff=3600, timeout=1)
 def bill(folder):
-    wait_for(Path(folder, "go"))
+    outlast(folder)
     try:
         for _ in range(40):
             try:
@@ -100,9 +107,8 @@ def bill(folder):
 def leave_savepoint(folder):
     try:
         with transaction.atomic(), transaction.atomic():
-            wait_for(Path(folder, "go"))
-    except Exception as error:
-        mark(type(error).__name__)
+            outlast(folder)
+    except asyncio.CancelledError:
         mark("cleaned up")
 
 
@@ -112,15 +118,14 @@ def iterate(folder):
         with transaction.atomic():
             Book.objects.bulk_create([Book(), Book()])
             for _ in Book.objects.iterator(chunk_size=1):
-                wait_for(Path(folder, "go"))
-    except Exception as error:
-        mark(type(error).__name__)
+                outlast(folder)
+    except asyncio.CancelledError:
         mark("cleaned up")
 
 
 @task(backoff=3600, timeout=1)
 def swallow(folder):
-    wait_for(Path(folder, "go"))
+    outlast(folder)
     for write in (mark, copy_mark, copy_in_debug_mode, lambda name: execute(f"{INSERT} -- SAVEPOINT", name)):
         try:
             write("work")
@@ -143,13 +148,13 @@ def commit_second_half(folder, how):
         if how == "psycopg":
             with (raw := connection.connection).transaction():
                 raw.execute(INSERT, ["first half"])
-                wait_for(Path(folder, "go"))
+                outlast(folder)
                 raw.execute(INSERT, ["second half"])
         transaction.set_autocommit(False)
         mark("first half")
-        wait_for(Path(folder, "go"))
+        outlast(folder)
         mark("refused")
-    except TaskTimeout:
+    except asyncio.CancelledError:
         mark("second half")
         transaction.commit()
     finally:
@@ -162,7 +167,7 @@ def hold_advisory_lock(folder):
     try:
         with transaction.atomic(), transaction.atomic():
             execute("SELECT pg_sleep(600)")
-    except TaskTimeout:
+    except asyncio.CancelledError:
         mark("stopped")
         wait_for(Path(folder, "go"))
 
@@ -185,7 +190,7 @@ def commit_slowly(folder):
         with transaction.atomic():
             Book.objects.create(shelf_id="locked")  # the foreign key is checked at the commit
             transaction.on_commit(lambda: mark("callback"))
-    except TaskTimeout:
+    except asyncio.CancelledError:
         with transaction.atomic():
             mark("handled")
     Path(folder, "ended").touch()

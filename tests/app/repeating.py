@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 from asgiref.sync import sync_to_async
 
@@ -33,8 +34,14 @@ async def aenqueue_and_fail():
 
 def write_when_told(path):
     """Like a call to a provider, whose answer arrives when the test creates the file."""
-    while not (os.path.exists(path) and cutoff.active_run.get().cutoff):  # noqa: PTH110
-        time.sleep(0.02)  # no event announces the file or the cutoff
+
+    def wait():
+        while not (os.path.exists(path) and cutoff.active_run.get().cutoff):  # noqa: PTH110
+            time.sleep(0.02)  # no event announces the file or the cutoff
+
+    with suppress(asyncio.CancelledError):
+        wait()
+    wait()
     Note.objects.create(text="sent")
 
 

@@ -172,13 +172,13 @@ def test_a_thread_that_swallows_the_error_only_writes_in_its_handlers(crew, data
 
 
 @pytest.mark.parametrize("name", ["bill", "iterate", "leave_savepoint"])
-def test_a_function_gets_the_timeout_once_and_then_ends(crew, database, tmp_path, name):
+def test_a_function_that_ignores_its_timeout_ends_at_its_next_query(crew, database, tmp_path, name):
     worker = crew.start()
     task = enqueue(getattr(outlasting, name), str(tmp_path))
     until(lambda: database.history(task) == ["TIMED_OUT"])
     (tmp_path / "go").touch()
     until(lambda: database.effects("cleaned up"))
-    assert marks(database) == ["TaskTimeout", "cleaned up"]
+    assert marks(database) == ["cleaned up"]
     worker.says(f"Stopped a query of task {task}")
 
 

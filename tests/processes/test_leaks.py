@@ -92,7 +92,7 @@ def test_an_overdue_thread_is_stopped_if_another_attempt_follows(crew, database,
     assert marks(database) == ["stopped", "cleaned up"]
 
 
-def test_an_overdue_atomic_function_is_stopped_at_its_next_query(crew, database, tmp_path):
+def test_an_overdue_atomic_function_is_stopped(crew, database, tmp_path):
     crew.start()
     time_out(database, tmp_path, leaky.overdue_atomic, "query")
     until((tmp_path / "stopped").exists)

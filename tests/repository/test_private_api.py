@@ -1022,7 +1022,33 @@ def test_the_callers_of_an_error_report_have_known_names(settings):
     assert {("django.core.mail", "mail_admins"), record} <= set(found)
 
 
-@relies_on("Django", "co_name", "run/interrupts.py")
+@relies_on("Django", "co_names", "run/safe_places.py")
+def test_the_writes_that_mark_a_transaction_for_rollback_are_recognized():
+    """`SoftTimeout` must not be raised in them, or a function that catches it would lose its earlier writes."""
+    from django_dhara.run.safe_places import frames_from, is_write
+
+    group, found = Group.objects.create(name="a"), []
+
+    def record(execute, *args):
+        found.append(any(map(is_write, frames_from(sys._getframe()))))
+        return execute(*args)
+
+    with connection.execute_wrapper(record):
+        group.save(), group.permissions.clear(), Group.objects.update(name="b")
+        Group.objects.bulk_create([Group()]), Group.objects.bulk_update([group], ["name"]), Group.objects.count()
+    assert found == [True] * 5 + [False]
+
+
+@relies_on("Django", "set_rollback= savepoint_rollback= commit= rollback=", "run/connections/lost_writes.py")
+def test_an_atomic_block_says_why_it_rolls_back(own):
+    """A block that an interruption has broken must raise, unless it raises anyway or was told to roll back."""
+    assert "exc_type" in inspect.signature(transaction.Atomic.__exit__).parameters
+    with spy(own, "set_rollback") as set_rollback, transaction.atomic("own"):
+        transaction.set_rollback(True, "own")
+    set_rollback.assert_called_once_with(True)
+
+
+@relies_on("Django", "co_name", "run/safe_places.py")
 def test_the_functions_that_swallow_errors_have_known_names(own):
     """`SoftTimeout` must not be raised in a commit callback or a robust receiver, where it would be lost."""
     found, signal = [], Signal()
@@ -1401,6 +1427,15 @@ def test_the_file_below_stdout_can_get_another_write_method(flags):
         print("a", flush=True)
     """
     assert subprocess.check_output([sys.executable, flags, code]) == b"A\n"
+
+
+@relies_on("Python", "_current_exceptions", "run/interrupts.py")
+def test_the_exception_that_a_thread_handles_can_be_read():
+    """A function that is cleaning up must not be interrupted again."""
+    try:
+        raise KeyError
+    except KeyError as error:
+        assert sys._current_exceptions()[threading.get_ident()] in (error, sys.exc_info())
 
 
 @relies_on("Python", "ctypes", "run/interrupts.py")

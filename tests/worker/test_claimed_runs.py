@@ -1,5 +1,6 @@
 """A worker under load: its prefetch is bounded, and the lease backup process sees every run."""
 
+from asyncio import CancelledError
 from contextlib import closing
 from dataclasses import replace
 from math import inf
@@ -10,7 +11,6 @@ import pytest
 
 from django_dhara import task
 from django_dhara.compat import task_backends
-from django_dhara.errors import LeaseLost, TaskTimeout
 from django_dhara.run import cutoff
 from django_dhara.run.processes import process_executor
 from django_dhara.run.threads.signal_thread import SignalThread
@@ -122,12 +122,12 @@ steps = {}
 
 @task
 def outstay(*args, **kwargs):
-    steps["started"].set()
-    steps["go"].wait(TIMEOUT)
     try:
+        steps["started"].set()
+        steps["go"].wait(TIMEOUT)
         cutoff.raise_if_cut_off()
         steps["query"] = "ran"
-    except (LeaseLost, TaskTimeout):
+    except CancelledError:
         steps["query"] = "was stopped"
 
 

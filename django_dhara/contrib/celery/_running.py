@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from asyncio import CancelledError
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -430,6 +431,11 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
         return states.IGNORED, error
     except Reject as error:
         return states.REJECTED, error
+    except CancelledError:
+        if not (request.dhara and _notes.get_run(request.dhara).timed_out):
+            raise
+        timeout = TaskTimeout("the function was stopped at its time limit")  # for the hooks, which may free a lock
+        return _report_error(task, request, timeout), timeout
     except Exception as error:
         _add_pydantic_hint(task, error)
         if request.is_eager:

@@ -27,7 +27,7 @@ from django_dhara.telemetry import log_lines
 _ALIAS = "dhara_self_test"
 #: The methods that a worker replaces on each connection. Django must call them, and not go around them.
 _INTERCEPTED = """chunked_cursor close close_if_unusable_or_obsolete commit connect ensure_connection on_commit rollback
-    run_and_clear_commit_hooks savepoint_commit savepoint_rollback"""
+    run_and_clear_commit_hooks savepoint_commit savepoint_rollback set_rollback"""
 ATTRIBUTES = {
     "DatabaseWrapper": f"""{_INTERCEPTED} allow_thread_sharing atomic_blocks autocommit closed_in_transaction copy
         execute_wrappers get_autocommit get_connection_params in_atomic_block is_usable needs_rollback queries_log

@@ -1,6 +1,7 @@
 """A project that tracks its tasks with signals sees each task that runs, once, and how it has ended."""
 
 import sys
+from asyncio import CancelledError
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass
@@ -354,6 +355,20 @@ def test_a_run_that_has_lost_its_lease_reports_no_failure_and_its_hooks_may_quer
     lost.delay()
     copy_context().run(run_one, raise_errors=False)
     assert seen[:2] == ["refused", "task_postrun"]
+
+
+@pytest.mark.parametrize(("reason", "expected"), [(Stop.TIMED_OUT, ["TaskTimeout"]), (Stop.INTERRUPTED, [])])
+def test_a_function_that_is_stopped_at_its_time_limit_calls_its_hooks(app, db, reason, expected):
+    seen = []
+
+    @app.task(bind=True, after_return=lambda self, state, value, *_: seen.append(type(value).__name__))
+    def stopped(self):
+        _notes.get_run(self.request.dhara).stop_reasons |= {reason}
+        raise CancelledError
+
+    stopped.delay()
+    run_one(raise_errors=False)
+    assert seen == expected
 
 
 def test_the_id_that_receivers_have_seen_is_the_key_of_the_row(heard, echo):

@@ -6,7 +6,6 @@ import pytest
 
 from django_dhara import cancel, stats
 from django_dhara import task as declare
-from django_dhara.errors import TaskTimeout
 from django_dhara.models import RunLog
 from tests.app.tasks import add, mark
 from tests.support.rows import ago
@@ -15,7 +14,7 @@ from tests.support.stepped.world import by_hand, history, row
 
 @declare(takes_context=True, atomic=True)
 def atomic_by_hand(context):
-    return by_hand.func(context)
+    return by_hand.func(context, is_stuck=True)
 
 
 def enqueue_in(run):
@@ -52,14 +51,14 @@ def test_one_failure_is_a_note_and_the_second_of_one_task_a_warning(world):
 
 
 def test_a_query_is_refused_while_the_next_attempt_runs(world):
-    task = by_hand.using(timeout=5).enqueue()
+    task = by_hand.using(timeout=5).enqueue(is_stuck=True)
     world.start()
     enqueue_in(world.runs[0])
     world.run(7)
     assert (len(world.runs), warnings(task)) == (2, [("enqueued_before_failure", "Run 1")])
     for number, expected in (0, "notice"), (1, "warning"):
-        for error in TaskTimeout, CancelledError:
-            with pytest.raises(error):
+        for _ in range(2):
+            with pytest.raises(CancelledError):
                 world.runs[number].call(lambda: mark("too late"))
         world.run(5)
         assert max(levels()) == expected
@@ -71,7 +70,7 @@ def test_the_refused_query_of_an_atomic_task(world):
     world.start()
     enqueue_in(world.runs[0])
     world.run(5.3)
-    with pytest.raises(TaskTimeout):
+    with pytest.raises(CancelledError):
         world.runs[0].call(lambda: mark("too late"))
     world.run(1)
     assert (history(task), warnings(task)) == (["TIMED_OUT"], [])

@@ -1,9 +1,10 @@
 """The task of a lost worker is rescued after its lease of 30 seconds, by the next sweep within 5 seconds."""
 
+from asyncio import CancelledError
+
 import pytest
 
 from django_dhara import models
-from django_dhara.errors import LeaseLost
 from tests.app.tasks import mark
 from tests.support.stepped.world import MINUTE, by_hand, history, row
 
@@ -91,13 +92,14 @@ def test_the_outcome_of_a_frozen_worker_is_rejected_after_a_rescue(world, ending
 
 
 def test_a_resumed_worker_cuts_off_its_run_and_leaves_the_new_run_alone(world, caplog):
-    task = by_hand.enqueue()
+    task = by_hand.enqueue(is_stuck=True)
     frozen, other = world.start(), world.start()
     frozen.freeze()
     world.run(37, step=1)
     frozen.resume()
     assert "Lost lease" in caplog.text
-    with pytest.raises(LeaseLost):
+    assert (type(frozen.runs[0].interruption), other.runs[0].interruption) == (CancelledError, None)
+    with pytest.raises(CancelledError):
         frozen.runs[0].call(lambda: mark("late"))
     frozen.signal()
     world.run(30, step=5)

@@ -1,9 +1,11 @@
-"""A run ends at its timeout. Its thread cannot be stopped, so its queries are refused instead."""
+"""A run ends at its timeout. Its function gets CancelledError, and its queries are refused."""
+
+from asyncio import CancelledError
 
 import pytest
 
 from django_dhara import models
-from django_dhara.errors import SoftTimeout, TaskTimeout
+from django_dhara.errors import SoftTimeout
 from tests.app.models import Effect
 from tests.app.tasks import mark
 from tests.support.stepped.world import HOUR, MINUTE, by_hand, history, row
@@ -40,7 +42,7 @@ def test_the_timeout_counts_from_the_start_of_the_run(world):
 
 
 def test_a_result_that_comes_after_the_timeout_is_ignored(world):
-    task = by_hand.using(timeout=5, max_attempts=1).enqueue()
+    task = by_hand.using(timeout=5, max_attempts=1).enqueue(is_stuck=True)
     world.start()
     world.run(6)
     world.runs[0].finish()
@@ -51,7 +53,7 @@ def test_a_result_that_comes_after_the_timeout_is_ignored(world):
 
 
 def test_a_timeout_frees_the_slot_although_the_function_goes_on(world):
-    by_hand.using(timeout=5, max_attempts=1, priority=1).enqueue()
+    by_hand.using(timeout=5, max_attempts=1, priority=1).enqueue(is_stuck=True)
     by_hand.enqueue()
     world.start("--concurrency", "1")
     world.run(7)
@@ -60,15 +62,39 @@ def test_a_timeout_frees_the_slot_although_the_function_goes_on(world):
 
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_a_timed_out_run_is_cut_off(world, attempts):
-    by_hand.using(timeout=5, max_attempts=attempts).enqueue()
+    by_hand.using(timeout=5, max_attempts=attempts).enqueue(is_stuck=True)
     world.start()
     [run] = world.runs
     world.run(4.9)
     run.call(lambda: mark("in time"))
     world.run(0.3)
-    with pytest.raises(TaskTimeout):
+    with pytest.raises(CancelledError):
         run.call(lambda: mark("too late"))
     assert [effect.task for effect in Effect.objects.all()] == ["in time"]
+
+
+def test_only_the_function_that_has_timed_out_is_stopped(world):
+    world.configure(MAX_ABANDONED=1)
+    for _ in range(3):
+        by_hand.using(timeout=5, max_attempts=1, priority=1).enqueue()
+    other = by_hand.enqueue()
+    worker = world.start()
+    world.run(4.9)
+    assert [run.interruption for run in world.runs] == [None] * 4
+    world.run(MINUTE)
+    stopped = [run.context.task_result.id for run in world.runs if isinstance(run.interruption, CancelledError)]
+    assert (len(stopped), other.id in stopped, worker.exit_code) == (3, False, None)
+
+
+def test_a_function_gets_one_cancellation_after_its_soft_timeout(world):
+    by_hand.using(soft_timeout=3, timeout=5, max_attempts=1).enqueue(is_stuck=True)
+    world.start()
+    [run] = world.runs
+    world.run(6)
+    assert isinstance(run.interruption, CancelledError)
+    run.interruption = None
+    world.run(MINUTE)
+    assert run.interruption is None
 
 
 def test_a_soft_timeout_is_raised_in_the_function(world):
@@ -83,9 +109,9 @@ def test_a_soft_timeout_is_raised_in_the_function(world):
 
 def test_a_worker_exits_when_more_than_max_abandoned_functions_have_timed_out(world, caplog):
     world.configure(MAX_ABANDONED=1)
-    tasks = [by_hand.using(timeout=timeout, max_attempts=1).enqueue() for timeout in (2, 5)]
+    tasks = [by_hand.using(timeout=timeout, max_attempts=1).enqueue(is_stuck=True) for timeout in (2, 5)]
     worker = world.start()
-    world.run(6)
-    assert (worker.exit_code, int(worker.exited_at)) == (1, 5)
+    world.run(8)
+    assert (worker.exit_code, int(worker.exited_at)) == (1, 7)
     assert "2 timed-out functions could not be stopped" in caplog.text
     assert [row(task).state for task in tasks] == ["DEAD", "DEAD"]
