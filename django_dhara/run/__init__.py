@@ -24,5 +24,4 @@ Stopping it:
     stops.py          the reasons to stop, and the response to each of them in each place
     cutoff.py         ends the run's statements and transactions
     interrupts.py     raises soft timeouts, and CancelledError in plain functions; greenlets.py helps it
-    safe_places.py    says where such an exception may be raised
 """

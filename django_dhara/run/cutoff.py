@@ -257,9 +257,6 @@ class Usage:
             return str(error)
         return None
 
-    def _has_transaction(self) -> bool:
-        return (raw := self._state.session) is not None and abort.has_transaction(raw)
-
 
 def find_exhausted_pool(runs: Iterable[Run]) -> str | None:
     """Return the alias of a pool of Django whose connections are all held by these runs, if there is one."""

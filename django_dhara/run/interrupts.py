@@ -15,10 +15,11 @@ import signal
 import sys
 import threading
 from asyncio import CancelledError
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import cache, wraps
 from math import inf
 from time import monotonic, sleep
+from traceback import walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -27,13 +28,35 @@ from psycopg import Cursor, ServerCursor
 from django_dhara.errors import SoftTimeout
 from django_dhara.run import cutoff, greenlets
 from django_dhara.run.host import stacks
-from django_dhara.run.safe_places import frames_from, is_fragile, is_in_package, is_own_code, is_write, would_swallow
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
 #: How often, in seconds, the watcher thread checks the alarms while any are set.
 CHECK_SECONDS = 0.02
+#: An exception in these packages could break a connection that the function needs to save its work, and `logging`
+#: would swallow it.
+_UNINTERRUPTIBLE = (
+    "psycopg",
+    "psycopg_binary",
+    "psycopg_c",
+    "psycopg_pool",
+    "psycopg2",
+    "django.db.backends",
+    "django.db.transaction",
+    "django_dhara.logs",
+    "django_dhara.run.connections",
+    "django_dhara.run.context",
+    "django_dhara.run.cutoff",
+    "importlib",
+    "logging",
+)
+#: These Django functions would swallow an exception, or skip the remaining `on_commit` callbacks.
+_CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
+#: The ORM's writes call one of these. An exception during such a write marks the caller's transaction for rollback.
+_WRITE_BLOCKS = frozenset({"atomic", "mark_for_rollback_on_error"})
+#: Both we and the function call these packages, so their frames belong to their caller.
+_SHARED = sys.stdlib_module_names | {"asgiref", "django"}
 #: A log line passes through these on its way from the function to the `Reporter`.
 _LOG_PACKAGES = ("logging", "django_dhara.logs", "django_dhara.run.state")
 
@@ -95,12 +118,12 @@ class Alarm:
 
     def can_raise_in(self, frame: FrameType | None) -> bool:
         """Whether this frame is inside the call, and not inside code that must not be interrupted."""
-        if self.error is CancelledError and is_own_code(frame):
+        if not (is_soft := self.error is SoftTimeout) and _is_own_code(frame):
             return False
-        for each in frames_from(frame):
+        for each in _frames_from(frame):
             if each.f_globals is globals():
                 return each.f_code is Alarm.call.__code__ and each is not frame
-            if is_fragile(each) or (self.error is SoftTimeout and is_write(each)):
+            if _is_in_package(each, *_UNINTERRUPTIBLE) or _would_swallow(each) or (is_soft and _is_write(each)):
                 break
         return False
 
@@ -127,16 +150,16 @@ def call_with_soft_timeout(seconds: float, function: Callable[[], Any], alarm: A
 def raise_if_due() -> None:
     """Raise SoftTimeout if this thread's deadline has passed. During a write of the ORM, do so before the next one.
 
-    Call this before entering code that must not be interrupted (see `safe_places.py`). If a function spends nearly all
-    of its time in such code, the watcher thread may never get a chance to interrupt it.
+    Call this before entering code that must not be interrupted (see `_UNINTERRUPTIBLE`). If a function spends nearly
+    all of its time in such code, the watcher thread may never get a chance to interrupt it.
     """
     if not (_alarms and (alarm := _due_alarm(threading.get_ident())) and alarm.error is SoftTimeout):
         return
-    frames = list(frames_from(sys._getframe()))  # noqa: SLF001
-    if any(map(is_write, frames)):
+    frames = list(_frames_from(sys._getframe(1)))  # noqa: SLF001
+    if any(map(_is_write, frames)):
         if sys.getprofile() is None:
             sys.setprofile(_raise_before_write)
-    elif not any(map(would_swallow, frames)) and alarm.take():
+    elif not any(map(_would_swallow, frames)) and alarm.take():
         raise SoftTimeout
 
 
@@ -144,15 +167,15 @@ def _raise_before_write(frame: FrameType, event: str, argument: object) -> None:
     """A profile function, because Django has no hook before a write. Python removes it when it raises."""
     if threading.get_ident() not in _alarms:
         sys.setprofile(None)
-    elif event == "call" and is_write(frame):
+    elif event == "call" and _is_write(frame):
         _raise_if_safe(frame.f_back)
 
 
 def raise_after_logging() -> None:
     """Like `raise_if_due`, for a `Reporter` that has just received a log line. All handlers have finished by then."""
     if _alarms and (alarm := _due_alarm(threading.get_ident())):
-        frames = frames_from(sys._getframe(2))  # noqa: SLF001
-        caller = next((frame for frame in frames if not is_in_package(frame, *_LOG_PACKAGES)), None)
+        frames = _frames_from(sys._getframe(2))  # noqa: SLF001
+        caller = next((frame for frame in frames if not _is_in_package(frame, *_LOG_PACKAGES)), None)
         if alarm.can_raise_in(caller) and alarm.take():
             raise alarm.error
 
@@ -174,10 +197,8 @@ def _with_deadline_check(method: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if _alarms and _due_alarm(threading.get_ident()):
             caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
-            if (
-                caller and is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute"
-            ):  # the method was called by psycopg's `Connection.execute()`
-                caller = caller.f_back
+            if caller and _is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute":
+                caller = caller.f_back  # the method was called by psycopg's `Connection.execute()`
             _raise_if_safe(caller)
         return method(*args, **kwargs)
 
@@ -213,14 +234,11 @@ def _interrupt_thread(thread: int) -> None:
     """The other thread may move on while its stack is examined, so its frame is read again at the end."""
     if (alarm := _due_alarm(thread)) is None:
         return
+    frames = sys._current_frames  # noqa: SLF001
     if _gets_signals(thread):
         signal.pthread_kill(thread, signal.SIGUSR1)
-    elif alarm.can_raise_in(frame := _frame_of(thread)) and frame is _frame_of(thread) and alarm.take():
+    elif alarm.can_raise_in(frame := frames().get(thread)) and frame is frames().get(thread) and alarm.take():
         _raise_on_thread(thread, alarm.error)
-
-
-def _frame_of(thread: int) -> FrameType | None:
-    return sys._current_frames().get(thread)  # noqa: SLF001
 
 
 def _raise_on_thread(thread: int, exception: type[BaseException]) -> None:
@@ -232,12 +250,35 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 def _raise_if_safe(frame: FrameType | None) -> None:
-    alarm, own_frames = _due_alarm(threading.get_ident()), frames_from(sys._getframe())  # noqa: SLF001
-    if alarm and alarm.can_raise_in(frame) and not any(map(would_swallow, own_frames)) and alarm.take():
+    alarm, own_frames = _due_alarm(threading.get_ident()), _frames_from(sys._getframe(1))  # noqa: SLF001
+    if alarm and alarm.can_raise_in(frame) and not any(map(_would_swallow, own_frames)) and alarm.take():
         greenlets.raise_in_function(alarm.error)
 
 
-# ----------------------------------------------------------------------------------------------------------- coroutines
+def _frames_from(frame: FrameType | None) -> Iterator[FrameType]:
+    return (each for each, _ in (walk_stack(frame) if frame else ()))
+
+
+def _would_swallow(frame: FrameType) -> bool:
+    """Whether an exception inside this call would not reach the task."""
+    return frame.f_code.co_name in _CALLBACKS or _is_in_package(frame, "logging")
+
+
+def _is_write(frame: FrameType) -> bool:
+    """Whether this is a call such as `save()`, `update()` or `delete()`."""
+    has_block = not _WRITE_BLOCKS.isdisjoint(frame.f_code.co_names)
+    return has_block and _is_in_package(frame, "django.db.models", "django.contrib.contenttypes.fields")
+
+
+def _is_own_code(frame: FrameType | None) -> bool:
+    """Whether the thread works for this package at the moment, rather than for a function that we have called."""
+    packages = (str(each.f_globals.get("__name__")).partition(".")[0] for each in _frames_from(frame))
+    return next((name for name in packages if name not in _SHARED), None) == "django_dhara"
+
+
+def _is_in_package(frame: FrameType, *packages: str) -> bool:
+    module = f"{frame.f_globals.get('__name__')}."
+    return any(module.startswith(f"{package}.") for package in packages)
 
 
 async def acall_with_soft_timeout(seconds: float, coroutine: Coroutine[Any, Any, Any], thread: Any = None) -> Any:
@@ -360,8 +401,8 @@ def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
     """
     if frame is None:
         return CancelledError
-    is_waiting = is_in_package(frame, "psycopg.connection") and frame.f_code.co_name == "wait"
-    if is_waiting or is_in_package(frame, "psycopg.waiting"):
+    is_waiting = _is_in_package(frame, "psycopg.connection") and frame.f_code.co_name == "wait"
+    if is_waiting or _is_in_package(frame, "psycopg.waiting"):
         return QueryInterrupted
-    is_in_database = any(is_in_package(caller, *_DATABASE_PACKAGES) for caller in frames_from(frame))
+    is_in_database = any(_is_in_package(caller, *_DATABASE_PACKAGES) for caller in _frames_from(frame))
     return None if is_in_database else CancelledError

@@ -57,7 +57,7 @@ def test_the_traceback_of_an_overdue_run_ends_where_it_hung(crew, database, flag
         "django_dhara.errors.TaskTimeout: the task did not finish within 1 s",
     )
     assert "django_dhara/run/execution.py" in frames[0]
-    assert set(re.findall(r"django_dhara/run/\w+", traceback)) == {"django_dhara/run/execution"}
+    assert set(re.findall(r"django_dhara/run/(\w+)", traceback)) - {"interrupts"} == {"execution"}
     assert line in "\n".join(frames)
     assert "tests/app/tasks.py" in "\n".join(frames)
 

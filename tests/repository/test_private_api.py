@@ -1022,15 +1022,15 @@ def test_the_callers_of_an_error_report_have_known_names(settings):
     assert {("django.core.mail", "mail_admins"), record} <= set(found)
 
 
-@relies_on("Django", "co_names", "run/safe_places.py")
+@relies_on("Django", "co_names", "run/interrupts.py")
 def test_the_writes_that_mark_a_transaction_for_rollback_are_recognized():
     """`SoftTimeout` must not be raised in them, or a function that catches it would lose its earlier writes."""
-    from django_dhara.run.safe_places import frames_from, is_write
+    from django_dhara.run.interrupts import _frames_from, _is_write
 
     group, found = Group.objects.create(name="a"), []
 
     def record(execute, *args):
-        found.append(any(map(is_write, frames_from(sys._getframe()))))
+        found.append(any(map(_is_write, _frames_from(sys._getframe()))))
         return execute(*args)
 
     with connection.execute_wrapper(record):
@@ -1048,7 +1048,7 @@ def test_an_atomic_block_says_why_it_rolls_back(own):
     set_rollback.assert_called_once_with(True)
 
 
-@relies_on("Django", "co_name", "run/safe_places.py")
+@relies_on("Django", "co_name", "run/interrupts.py")
 def test_the_functions_that_swallow_errors_have_known_names(own):
     """`SoftTimeout` must not be raised in a commit callback or a robust receiver, where it would be lost."""
     found, signal = [], Signal()
@@ -1609,7 +1609,7 @@ NOT_CHECKED_AT_START = {
         django.db.backends.base.base.BaseDatabaseWrapper django.db.backends.postgresql.base.*Wrapper
         django.db.backends.utils.CursorWrapper django.db.models.query.ModelIterable django.db.utils.DatabaseErrorWrapper
     """,
-    "The trials use them, although no object has them in advance.": "co_name contains_over_clause fetchmany",
+    "The trials use them, although no object has them in advance.": "co_name co_names contains_over_clause fetchmany",
     "An optimization turns itself off.": """
         _close _cursor _prepare_cursor close_if_health_check_failed create_connection errors_occurred get_new_connection
         health_check_enabled queries_logged receivers timezone_name validate_no_broken_transaction
