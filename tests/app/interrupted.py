@@ -18,7 +18,16 @@ from tests.app.tasks import amark, mark
 
 # Soft timeouts
 
+
+class SlowNumber:
+    def __int__(self):
+        expire()
+        time.sleep(3 * interrupts.CHECK_SECONDS)  # time for a wrong interruption
+        return 1
+
+
 WRITES = {
+    "slow value": lambda: Book.objects.create(reads=SlowNumber()),
     "create": lambda: Book.objects.create(),
     "inherited": lambda: Novel.objects.create(),
     "bulk_create": lambda: Book.objects.bulk_create([Book(), Book()], batch_size=1),

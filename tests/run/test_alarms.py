@@ -70,3 +70,4 @@ def test_an_alarm_never_reaches_the_next_call(call):
     assert call(Alarm(), lambda: ring(late)) is None
     assert call(postponed, partial(own, postponed)) is None
     assert call(Alarm(), lambda: ring(Alarm())) is None
+    assert postponed not in interrupts._alarms.values()
