@@ -137,12 +137,10 @@ def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, ar
     assert worker.lives
 
 
-def test_a_timed_out_function_is_notified_and_uses_its_own_backoff(crew, database):  # D05
-    worker = crew.start()
-    told = database.add("until_told_by_file", "cooperates", "canceled", timeout=0.5, max_attempts=1)
+def test_a_timed_out_function_uses_its_own_backoff(crew, database):  # D05
+    crew.start()
     own = database.add("overdue_with_backoff", "own", 2.0, max_attempts=2)
-    until(lambda: database.states(told, own) == ["DEAD", "DEAD"])
-    worker.says("canceled was seen")
+    until(lambda: database.states(own) == ["DEAD"])
     assert database.effects("own") == 2
     assert database.history(own) == ["TIMED_OUT", "TIMED_OUT"]
 

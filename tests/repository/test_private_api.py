@@ -1023,7 +1023,7 @@ def test_the_callers_of_an_error_report_have_known_names(settings):
 
 
 @relies_on("Django", "co_names", "run/interrupts.py")
-def test_the_writes_that_mark_a_transaction_for_rollback_are_recognized():
+def test_the_writes_that_mark_a_transaction_for_rollback_are_recognized(db):
     """`SoftTimeout` must not be raised in them, or a function that catches it would lose its earlier writes."""
     from django_dhara.run.interrupts import _frames_from, _is_write
 

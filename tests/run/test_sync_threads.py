@@ -15,6 +15,7 @@ from tests.support.polling import TIMEOUT, until
 def _no_other_threads(monkeypatch):
     monkeypatch.setattr(sync_threads, "_idle", deque())
     monkeypatch.setattr(sync_threads, "_pending", set())
+    monkeypatch.setattr(sync_threads, "current_task", lambda: None)  # most of these tests have no event loop
     monkeypatch.setattr(sync_threads, "IDLE_SECONDS", 1.0)
 
 

@@ -6,8 +6,8 @@ also start a thread for each function, but that takes longer than a typical quer
 
 from __future__ import annotations
 
-import asyncio
 import threading
+from asyncio import Task, current_task
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -65,7 +65,7 @@ class BorrowedThread(Executor):
         self._calls: _Calls | None = None
         self._latest: Future[Any] | None = None
         #: The alarm of each call that has not returned, with the asyncio task that has made the call.
-        self.alarms: dict[Alarm, asyncio.Task[Any] | None] = {}
+        self.alarms: dict[Alarm, Task[Any] | None] = {}
 
     @property
     def is_used(self) -> bool:
@@ -75,7 +75,7 @@ class BorrowedThread(Executor):
         if self._calls is None:
             self._calls = _borrow()
         future: Future[T] = Future()
-        self.alarms[alarm := Alarm()] = asyncio.current_task()
+        self.alarms[alarm := Alarm()] = current_task()
         future.add_done_callback(lambda _: self.alarms.pop(alarm))
         call = partial(alarm.call, partial(function, *args, **kwargs))
         if self._latest not in _pending:  # otherwise, the call also waits for the earlier ones

@@ -91,7 +91,7 @@ def test_a_function_gets_one_cancellation_after_its_soft_timeout(world):
     world.start()
     [run] = world.runs
     world.run(6)
-    assert isinstance(run.interruption, CancelledError)
+    assert (type(run.interruption), run.context.canceled) == (CancelledError, True)
     run.interruption = None
     world.run(MINUTE)
     assert run.interruption is None
