@@ -1022,7 +1022,7 @@ def test_the_callers_of_an_error_report_have_known_names(settings):
     assert {("django.core.mail", "mail_admins"), record} <= set(found)
 
 
-@relies_on("Django", "co_names", "run/interrupts.py")
+@relies_on("Django", "co_name", "run/interrupts.py")
 def test_the_writes_that_mark_a_transaction_for_rollback_are_recognized(db):
     """`SoftTimeout` must not be raised in them, or a function that catches it would lose its earlier writes."""
     from django_dhara.run.interrupts import _frames_from, _is_write
@@ -1582,7 +1582,7 @@ def test_a_function_can_declare_another_signature():
 
 #: Listed names that do not look private, and are looked for on every object.
 WATCHED = """
-    __setstate__ base_stealth_options callHandlers co_name co_names combinator combined_queries contains_over_clause
+    __setstate__ base_stealth_options callHandlers co_name combinator combined_queries contains_over_clause
     coroutine_functions_to_sensitive_variables
     context_to_thread_executor create_connection deferred_sql distinct_fields error_from_result get_new_connection
     get_openapi_schema getrefcount is_sliced missing_args_message notify_handler prep_address sanitize_address
@@ -1600,7 +1600,7 @@ BY_TEXT = {
     "wait": "super().wait(",
 }
 #: Files that recognize the package's own frames by name.
-OWN_FRAMES = {("run/host/stacks.py", "co_name co_names")}
+OWN_FRAMES = {("run/host/stacks.py", "co_name")}
 #: This file only tries out the entries.
 SELF_TEST = "worker/control/private_apis.py"
 #: The reasons why a starting worker does not check some of Django's names. Each has patterns for those names.
@@ -1609,7 +1609,7 @@ NOT_CHECKED_AT_START = {
         django.db.backends.base.base.BaseDatabaseWrapper django.db.backends.postgresql.base.*Wrapper
         django.db.backends.utils.CursorWrapper django.db.models.query.ModelIterable django.db.utils.DatabaseErrorWrapper
     """,
-    "The trials use them, although no object has them in advance.": "co_name co_names co_names contains_over_clause fetchmany",
+    "The trials use them, although no object has them in advance.": "co_name contains_over_clause fetchmany",
     "An optimization turns itself off.": """
         _close _cursor _prepare_cursor close_if_health_check_failed create_connection errors_occurred get_new_connection
         health_check_enabled queries_logged receivers timezone_name validate_no_broken_transaction
