@@ -69,7 +69,8 @@ def test_a_soft_timeout_spares_a_shielded_call(crew, database, tmp_path):
     assert marks() == ["saved"]
 
 
-@pytest.mark.parametrize("function", [pytest.param(interrupted.pay, marks=pytest.mark.quick), interrupted.apay])
+@pytest.mark.quick
+@pytest.mark.parametrize("function", [interrupted.pay, pytest.param(interrupted.apay, marks=pytest.mark.thorough)])
 def test_a_function_that_has_timed_out_does_not_work_beside_its_retry(crew, database, tmp_path, function):
     crew.start()
     (ledger := tmp_path / "ledger").touch()
