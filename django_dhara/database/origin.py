@@ -19,15 +19,14 @@ _PRIVILEGES = """/* dhara:has_origin */
 SELECT has_table_privilege(to_regclass('dhara_origin'), 'SELECT'),
        has_function_privilege(to_regprocedure('pg_control_system()'), 'EXECUTE')"""
 _SERVER = "(SELECT system_identifier FROM pg_control_system())"
-#: Some hosts hide the server's id. The table's id stands in for it, because a restore creates the table anew. A row of
-#: another database counts even beside our own, since a dump can be loaded over existing tables.
+#: Some hosts hide the server's id, and clones share it. So the table's id counts too, which each restore changes. A row
+#: of another database counts even beside our own, since a dump can be loaded over existing tables.
 _FOREIGN_ROWS = """here AS (
     SELECT {server}::bigint AS server_id, oid::bigint AS database_id, 'dhara_origin'::regclass::bigint AS table_id
     FROM pg_database WHERE datname = current_database()),
 foreign_rows AS (
     SELECT id, key_hash = ANY (%(keys)s::text[]) AS is_ours FROM dhara_origin AS old, here
-    WHERE old.database_id <> here.database_id
-       OR coalesce(old.server_id <> here.server_id, old.table_id <> here.table_id))"""
+    WHERE (old.server_id, old.database_id, old.table_id) <> (here.server_id, here.database_id, here.table_id))"""
 _HAS_KEY = "EXISTS (SELECT FROM dhara_origin WHERE key_hash = (%(keys)s::text[])[1])"
 _READ = f"/* dhara:origin */ WITH {_FOREIGN_ROWS} SELECT bool_or(is_ours), {_HAS_KEY} FROM foreign_rows"
 _RECORD = f"""/* dhara:record_origin */ WITH {_FOREIGN_ROWS},

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
+from heapq import heappop, heappush
 from itertools import count
 from typing import Any
 
@@ -28,9 +30,8 @@ class Effects:
         self._functions: dict[str, str] = {}
 
     @cached_property
-    def mail_numbers(self) -> dict[str, Iterator[int]]:
-        """Numbers the equal messages of the run; see `mail/repeats.py`."""
-        return defaultdict(count)
+    def mail_numbers(self) -> dict[str, MailNumbers]:
+        return defaultdict(MailNumbers)
 
     def add_on_commit(self, connection: Any, function: str) -> None:
         scopes = ["step", "row"] if self.is_in_step and self.is_in_step() else ["run"]
@@ -50,6 +51,29 @@ class Effects:
         before, self.function = self.function, max(self._functions.copy().values(), default="")
         if self.on_change and self.function != before:
             self.on_change(self.function)
+
+
+class MailNumbers:
+    """Numbers the equal messages of a run; see `mail/repeats.py`."""
+
+    def __init__(self) -> None:
+        self._new = count()
+        self._free: list[int] = []
+        #: The numbers of this run's own tasks. One may be freed without a rollback, if an earlier callback has failed.
+        self.enqueued: set[int] = set()
+
+    def take(self) -> int:
+        return heappop(self._free) if self._free else next(self._new)
+
+    def free_on_rollback(self, number: int, connection: Any) -> None:
+        """Django has no hook for a rollback, but it then drops the `on_commit` callbacks without calling them."""
+        if connection.in_atomic_block:
+
+            def keep() -> None:
+                finalizer.detach()
+
+            finalizer = weakref.finalize(keep, heappush, self._free, number)
+            transaction.on_commit(keep, using=connection.alias)
 
 
 @contextmanager

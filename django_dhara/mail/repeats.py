@@ -2,26 +2,29 @@
 
 A key is "mail ROUND DIGEST NUMBER". The round counts the sender's snoozes, so that a poller can send an equal message
 each time. The digest covers the sender, the message, and the place from which a retry would continue. The number
-counts the equal messages of one run. A number is not reused after a rollback, so a key can never suppress a message of
-the run that chose it. `pruning/retention.py` keeps the keys of the current round until the sender has completed.
+counts the equal messages of one run that were not rolled back.
+`pruning/remove.py` keeps the keys of the current round until the sender has completed.
 """
 
 from __future__ import annotations
 
 import json
 from dataclasses import replace
+from hashlib import blake2b
 from typing import TYPE_CHECKING, cast
 from uuid import UUID
 
-from django.utils.crypto import salted_hmac
+from django.db import connections
 
 from django_dhara.encoding import private, stored_options
+from django_dhara.encoding.seals import seal
 from django_dhara.errors import IdempotencyConflict
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.effects import current_effects
 from django_dhara.logs.warn import warn
 from django_dhara.mail import content
 from django_dhara.run.cutoff import active_run
+from django_dhara.signals import current_task
 from django_dhara.states import State
 from django_dhara.tasks.definition import copy_task
 from django_dhara.telemetry.task_warnings import WarningKind
@@ -32,6 +35,9 @@ if TYPE_CHECKING:
     from django_dhara.run.state import Run
     from django_dhara.tasks import Call
 
+#: Celery's tasks poll with `self.retry()`. If that is given an exception, the attempt has the class of that exception.
+_CELERY_RETRY = "django_dhara.contrib.celery.exceptions.Retry"
+
 
 def enqueue_once(backend: QueueBackend, call: Call) -> None:
     """Enqueue a message, unless an earlier run of the current task has done so, and its delivery has not failed."""
@@ -40,26 +46,38 @@ def enqueue_once(backend: QueueBackend, call: Call) -> None:
         backend.enqueue_many([call])
         return
     prefix = _key_prefix(run, call)
-    for number in run.effects.mail_numbers[prefix]:
-        task = copy_task(call.task, idempotency_key=f"{prefix} {number}")
-        try:
-            [result] = backend.enqueue_many([replace(call, task=task)])
-        except IdempotencyConflict as error:  # the summary has the recipients in another order
-            result = backend.get_result(str(error.task_id))
-        else:
-            if not result.duplicate:
-                return
-        if not _has_failed(backend, result):
-            _report(run, call, result)
-            return
+    numbers = run.effects.mail_numbers[prefix]
+    while True:
+        number = numbers.take()
+        keyed_call = replace(call, task=copy_task(call.task, idempotency_key=f"{prefix} {number}"))
+        if (earlier := _enqueue_or_find(backend, keyed_call, run)) is None:
+            numbers.enqueued.add(number)
+            break
+        if number not in numbers.enqueued and not _has_failed(backend, earlier):
+            _report(run, call, earlier)
+            break
+    numbers.free_on_rollback(number, connections[backend.settings.database])
+
+
+def _enqueue_or_find(backend: QueueBackend, call: Call, run: Run) -> TaskResult | None:
+    """Enqueue a call, or return the task that already has its key."""
+    token = current_task.set(run.claim.id)  # the job of a thread pool does not know its task
+    try:
+        [result] = backend.enqueue_many([call])
+    except IdempotencyConflict as error:  # the summary has the recipients in another order
+        return backend.get_result(str(error.task_id))
+    finally:
+        current_task.reset(token)
+    return result if result.duplicate else None
 
 
 def _key_prefix(run: Run, call: Call) -> str:
     claim, position = run.claim, run.steps.position if run.steps else None
-    place = json.dumps([str(claim.id), json.loads(claim.checkpoint or "null"), position], sort_keys=True)
-    text = f"{place} {call.kwargs['mailer']} {content.identify(call.private or '')}"
+    polls = (claim.history or "").count(f'["{_CELERY_RETRY}"')
+    place = json.dumps([polls, json.loads(claim.checkpoint or "null"), position], sort_keys=True)
+    text = f"{claim.id} {place} {call.kwargs['mailer']} {content.identify(call.private or '')}"
     # The key outlasts the erased message. Without a secret, a short code in the message could be guessed from it.
-    digest = salted_hmac("django_dhara.mail", text, algorithm="sha256").hexdigest()[:32]
+    digest = seal(blake2b(text.encode(), digest_size=16).digest(), private.MAIL_KEY).hex()
     earlier_snoozes = int(stored_options.read(claim.metadata, stored_options.EARLIER_SNOOZES) or 0)
     return f"{private.MAIL_KEY}{earlier_snoozes + claim.snoozed} {digest}"
 

@@ -12,7 +12,7 @@ from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.pruning.pins import IS_PINNED
 from django_dhara.pruning.remove import AMONG, IS_REMOVABLE, RemovalResult, remove_tasks
-from django_dhara.pruning.retention import IS_PAST_KEEP, IS_PAST_SENDER, count_unneeded, keep_sections
+from django_dhara.pruning.retention import IS_PAST_KEEP, count_unneeded, keep_sections
 from django_dhara.states import State
 
 
@@ -93,5 +93,5 @@ def _tasks_past_retention(state: State, extra_condition: str, *, by_id: bool = F
     is_expired = f"""state = '{state}' AND backend = %(backend)s
         AND finished_at < statement_timestamp() - make_interval(secs => %(age)s)
         AND (idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))
-        AND {IS_PAST_KEEP} AND {IS_PAST_SENDER} AND {extra_condition}"""
+        AND {IS_PAST_KEEP} AND {extra_condition}"""
     return Task.objects.filter(condition(AMONG.format(is_expired) if by_id else is_expired)).order_by("finished_at")

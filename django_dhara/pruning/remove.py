@@ -19,6 +19,8 @@ from uuid import UUID
 
 from django_dhara.database.link_sql import COMPLETED, IS_NEEDED, OWN_LINKS, UNLINK
 from django_dhara.database.sql import Execute, array
+from django_dhara.encoding.private import MAIL_KEY, MAIL_TASKS
+from django_dhara.encoding.stored_options import KEEP, all_snoozes_sql, with_option_sql
 from django_dhara.lifecycle.resolve import resolve_originals
 from django_dhara.pruning.cleanup import delete_steps_and_logs
 from django_dhara.pruning.pins import IS_PINNED
@@ -62,7 +64,9 @@ WITH held AS MATERIALIZED (
 #: locked or has changed since the snapshot, the task is kept for now. Attempts are deleted explicitly, because they
 #: have no foreign key that would cascade.
 _REMOVE = f"""{LOCK_IF_UNCHANGED.format(verb="remove")},
-unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
+unneeded AS MATERIALIZED (
+    SELECT id FROM held AS dhara_task WHERE id <> ALL (%(kept)s::uuid[]) AND NOT {IS_NEEDED}
+),
 own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),
 locked AS MATERIALIZED (
     SELECT ctid AS place FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own)) FOR UPDATE SKIP LOCKED
@@ -84,6 +88,23 @@ UNION ALL (SELECT upstream_id, (SELECT state::text FROM dhara_task WHERE id = up
            WHERE status <> {COMPLETED} ORDER BY status LIMIT 1000)
 """
 
+_AGE = "date_part('epoch', statement_timestamp() - finished_at)"
+#: Finds the messages that a further run of their sender might send again; see `mail/repeats.py`. Each gets a `keep`
+#: that is a quarter longer than its age, so that the pruner does not read it again in every round.
+_KEEP_MAIL = f"""/* dhara:keep_mail */
+WITH needed AS MATERIALIZED (
+    SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id) WHERE (
+        SELECT (SELECT starts_with(mail.idempotency_key, '{MAIL_KEY}' || {all_snoozes_sql("sender")} || ' ')
+                FROM dhara_task AS sender WHERE id = mail.parent_id AND state <> 'COMPLETED')
+        FROM dhara_task AS mail WHERE id = given.id AND starts_with(function, '{MAIL_TASKS}') AND state <> 'DEAD')
+),
+kept AS (
+    UPDATE dhara_task SET metadata = {with_option_sql("metadata", KEEP, f"ceil({_AGE} * 1.25)")}
+    WHERE id = ANY (ARRAY(SELECT id FROM dhara_task WHERE id = ANY (ARRAY(TABLE needed)) FOR NO KEY UPDATE SKIP LOCKED))
+)
+TABLE needed
+"""
+
 
 def remove_tasks(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any]) -> RemovalResult:
     """Delete finished tasks with their attempts, links, steps and logs, unless other tasks need them.
@@ -96,7 +117,8 @@ def remove_tasks(execute: Execute, verb: str, locked: str, parameters: Mapping[s
     if not finish_times:
         return RemovalResult([], [])
     resolve_originals(execute, lock_parameters["id"])
-    rows = execute(_REMOVE, lock_parameters)
+    kept_ids = [id_ for (id_,) in execute(_KEEP_MAIL, lock_parameters)] if verb == "prune" else []
+    rows = execute(_REMOVE, {**lock_parameters, "kept": array(kept_ids)})
     deleted_ids = [id_ for id_, label in rows if label == "deleted"]
     discarded_ids = [id_ for id_, label in rows if label == "discarded"]
     freed = [(id_, label) for id_, label in rows if label in FINAL]

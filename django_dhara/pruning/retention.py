@@ -29,12 +29,6 @@ GRACE_SECONDS = 2.0
 
 #: SQL condition: the task has no `keep` option, or its `keep` period has ended.
 IS_PAST_KEEP = f"({KEEP_SECONDS} IS NULL OR {KEPT_UNTIL} < timezone('UTC', statement_timestamp()))"
-#: SQL condition: this is no message that a further run of its sender might send again; see `mail/repeats.py`.
-IS_PAST_SENDER = f"""CASE WHEN starts_with(function, '{private.MAIL_TASKS}') THEN NOT EXISTS (
-    SELECT FROM dhara_task AS sender WHERE sender.id = dhara_task.parent_id AND sender.state <> 'COMPLETED'
-      AND starts_with(dhara_task.idempotency_key,
-                      '{private.MAIL_KEY}' || {stored_options.all_snoozes_sql("sender")} || ' ')
-    OFFSET 0) ELSE true END"""
 #: SQL condition: the task has no unfinished subtasks. `wait()` waits for them before it reads the task's result, and
 #: `IS_NEEDED` considers them only if another task waits too.
 _PARTS_HAVE_ENDED = f"NOT {has_link('dhara_task.id', 'PART', OPEN)}"
@@ -62,7 +56,6 @@ class Section(NamedTuple):
         The state and the section name are inlined, so that the planner can use the index.
         """
         is_due = "true" if self.name == "erase" else f"{KEPT_UNTIL} < timezone('UTC', statement_timestamp())"
-        is_due += f" AND {IS_PAST_SENDER}" if self.name == "keyed" else ""
         return f"{self.membership} AND {is_due} AND finished_at < statement_timestamp() - {_seconds('older_than')}"
 
     @property

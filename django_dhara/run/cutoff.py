@@ -234,7 +234,7 @@ class Usage:
         """
         with self.lock:
             has_completed = run.is_atomic and run.options.database in _aliases_in_callbacks(run)
-            if self.run is not run or ((self._is_aborted or has_completed) and not again):
+            if self.run is not run or ((self._is_aborted or has_completed or self.runs_callbacks) and not again):
                 return
             self._is_aborted = True
             problem = self._abort_session(raw) if (raw := self._state.session) else None

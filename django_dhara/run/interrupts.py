@@ -107,6 +107,12 @@ class Alarm:
                 self.error, self.due, self._run = error, monotonic() + seconds, cutoff.active_run.get()
                 self._watch()
 
+    def clear(self) -> None:
+        """Raise nothing any more, because the call has stopped and is cleaning up."""
+        with _lock:
+            self.error = CancelledError
+            _alarms.pop(self._thread, None)
+
     def _watch(self) -> None:
         global _watcher
         if thread := self._thread:

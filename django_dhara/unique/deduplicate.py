@@ -8,6 +8,8 @@ from copy import copy
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from django.db import transaction
+
 from django_dhara.database import sql
 from django_dhara.encoding.stored_options import PREDECESSOR, with_options
 from django_dhara.models import Task
@@ -102,11 +104,18 @@ def _merge_into_existing(execute: sql.Execute, existing_task: keys.ExistingTask,
     A task that had already started keeps its arguments and its times.
     """
     row = _choose_call(equal_calls)
-    if not (_is_duplicate(row, existing_task) and keys.join(execute, existing_task, equal_calls)):
+    database = backend_of(row.task).settings.database
+    if not _is_duplicate(row, existing_task):
+        return False
+    if not existing_task.is_waiting:
+        # Marking the task now would lock its row until the commit, so that its worker could not renew the lease.
+        transaction.on_commit(lambda: keys.join(execute, existing_task, equal_calls), using=database, robust=True)
+        return True
+    if not keys.join(execute, existing_task, equal_calls):
         return False
     if any(existing_task.is_due_after(new_task(call)) for call in equal_calls):
-        wake_at_commit(backend_of(row.task).settings.database, row.task.backend, existing_task.queue)
-    if not (existing_task.is_waiting and row.unique and row.unique.replace):
+        wake_at_commit(database, row.task.backend, existing_task.queue)
+    if not (row.unique and row.unique.replace):
         return True
     return keys.replace(execute, existing_task.task, new_task(row), row.unique.max_wait)
 

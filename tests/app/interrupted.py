@@ -1,6 +1,7 @@
 """Functions in which the worker raises a soft timeout or a cancellation. None of them depends on when it comes."""
 
 import asyncio
+import gc
 import threading
 import time
 from contextlib import nullcontext, suppress
@@ -122,6 +123,12 @@ async def asave_after_loop(context, how):
         await amark("saved")
 
 
+@task
+async def acollect_garbage():
+    """asyncio reports an exception that nobody has retrieved when it frees the future."""
+    await sync_to_async(gc.collect)()
+
+
 @task(soft_timeout=0.1, max_attempts=1)
 async def afinish_shielded_call(folder):
     call = asyncio.ensure_future(sync_to_async(wait_for)(Path(folder, "go")))
@@ -172,3 +179,10 @@ def go_on_after_callbacks(folder):
     finally:
         time.sleep(0.1)
         mark("stopped")
+
+
+@task(timeout=2.5, max_attempts=1)
+def query_in_callback():
+    with transaction.atomic():
+        transaction.on_commit(lambda: connection.cursor().execute("SELECT pg_advisory_xact_lock(77)"))
+        transaction.on_commit(lambda: mark("callback"))

@@ -364,7 +364,9 @@ def test_a_shared_unique_part_is_only_canceled_by_itself():
 def test_a_running_unique_part_goes_on_for_a_call_that_it_has_taken():
     until_ended = once.using(unique=Unique("name", until="ended"))
     job, _ = a_job_with("chain", until_ended), claim()
-    asked = until_ended.enqueue(1)
+    with transaction.atomic():
+        asked = until_ended.enqueue(1)
+        assert "shared" not in str(Task.objects.get(id=asked.id).metadata), "a locked row would lose its lease"
     assert (asked.duplicate, cancel(job)) == (True, "canceled")
     assert Task.objects.get(id=asked.id).cancel_requested_at is None
 

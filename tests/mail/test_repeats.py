@@ -1,5 +1,6 @@
 """A retry does not repeat the mail of an earlier run, and every other message still goes out."""
 
+import gc
 from contextlib import suppress
 from datetime import timedelta
 from itertools import count
@@ -7,12 +8,14 @@ from uuid import UUID, uuid4
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.conf import LazySettings
 from django.core import mail
 from django.db import transaction
 from django.db.models import F
 from django.urls import reverse
 
 from django_dhara import Discard, Snooze, cancel, revive
+from django_dhara.encoding import seals
 from django_dhara.models import Task as Row
 from django_dhara.operate import transitions
 from django_dhara.pruning import old_tasks, retention
@@ -196,6 +199,30 @@ def test_a_mail_that_was_rolled_back_suppresses_nothing(smtp):
     assert len(smtp.received) == 1
 
 
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_a_transaction_that_is_tried_again_repeats_no_mail(smtp, attempt):
+    def body(context):
+        for rolls_back in [True] * (context.attempt == attempt) + [False]:
+            with transaction.atomic():
+                send(), send()
+                transaction.set_rollback(rolls_back)
+
+    fails_after(body)
+    assert len(smtp.received) == 2
+
+
+def test_a_failed_callback_does_not_make_a_run_suppress_its_own_mail(smtp, transactional_db):
+    def body(context):
+        with suppress(ZeroDivisionError), transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0)
+            send()
+        gc.collect()
+        send()
+
+    fails_after(body, attempts=1)
+    assert len(smtp.received) == 2
+
+
 def test_a_dead_mail_suppresses_nothing(either, smtp):
     smtp.replies["DATA"] = "554 Refused"
     result = enqueue(lambda context: [send(), 1 / 0], max_attempts=4, priority=-1)
@@ -277,15 +304,26 @@ def test_a_mail_is_erased_at_once_but_kept_until_its_sender_has_completed(smtp, 
 
     result = enqueue(body)
     run_everything()
-    assert mails.count() == 2
+    assert mails.update(finished_at=F("finished_at") - timedelta(hours=1)) == 2
     prune()
     assert "private" not in mails.get().payload, "no run can return to the round of the first mail"
     revive(result)
+    mails.update(finished_at=F("finished_at") - timedelta(hours=1))
     prune()
     run_everything()
     assert len(smtp.received) == 2
     prune()
+    assert mails.get().metadata["dhara.options"]["keep"] > 0, "the pruner does not read it in every round"
+    mails.update(finished_at=F("finished_at") - timedelta(hours=1))
+    prune()
     assert not mails.exists()
+
+
+def test_a_project_needs_no_secret_key(smtp, monkeypatch):
+    monkeypatch.setattr(seals, "settings", keyless := LazySettings())
+    keyless.configure()
+    fails_after(lambda context: send())
+    assert len(smtp.received) == 1
 
 
 def test_a_key_depends_on_the_secret_key(smtp, settings):

@@ -38,5 +38,6 @@ def test_the_mail_of_a_killed_worker_is_not_repeated(crew, smtp):
     crew.start(**env)
     until(lambda: Row.objects.filter(state="COMPLETED").count() == 4)
     assert sorted(smtp.recipients) == [["ann@example.com"], ["bob@example.com"], ["cy@example.com"]]
+    assert Row.objects.filter(parent_id=result.id).count() == 3
     result.refresh()
     assert [warning.kind for warning in result.warnings] == ["mail_suppressed"] * 2

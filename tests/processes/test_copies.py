@@ -47,7 +47,7 @@ def restore(column="server_id"):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("column", ["server_id", "database_id"])
+@pytest.mark.parametrize("column", ["server_id", "database_id", "table_id"])
 def test_an_unknown_key_does_not_serve_a_copy(serves, column):
     assert serves("production")
     restore(column)
@@ -79,12 +79,6 @@ def test_each_service_survives_each_move(serves):
         assert serves(key)
     assert Origin.objects.count() == 2
     assert serves("new service")
-
-
-def test_a_restore_into_the_same_database_works_with_a_new_key(serves):
-    assert serves("leaked")
-    restore("table_id")
-    assert serves("new")
 
 
 def test_a_dump_that_is_loaded_over_existing_tables_is_a_copy(serves):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.app import interrupted
 from tests.app.models import Book, Effect, Note
-from tests.support.polling import until
+from tests.support.polling import for_as_long_as, until
 
 pytestmark = pytest.mark.thorough
 everywhere = pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["thread", "child"])
@@ -58,9 +58,11 @@ def test_a_rollback_that_the_function_knows_of_does_not_fail_the_run(crew, datab
 
 @pytest.mark.parametrize("how", ["await", "gather", "step"])
 def test_a_coroutine_can_save_after_a_soft_timeout_in_a_synchronous_loop(crew, database, how):
-    crew.start()
+    worker = crew.start()
     finish(database, interrupted.asave_after_loop, how)
     assert marks() == ["saved"]
+    finish(database, interrupted.acollect_garbage)
+    assert (worker.stop(), "Traceback" in worker.log) == (0, False)
 
 
 def test_a_soft_timeout_spares_a_shielded_call(crew, database, tmp_path):
@@ -85,3 +87,12 @@ def test_a_function_is_stopped_only_after_the_callbacks_of_its_commit(crew, data
     (tmp_path / "go").touch()
     until(lambda: database.effects("stopped"))
     assert marks() == ["callback", "stopped"]
+
+
+def test_a_timeout_does_not_cancel_the_query_of_a_callback(crew, database):
+    crew.start()
+    database.rows("SELECT pg_advisory_lock(77)")
+    assert finish(database, interrupted.query_in_callback)["state"] == "DEAD"
+    for_as_long_as(0.5, lambda: database.clients("wait_event = %s", "advisory"))
+    database.rows("SELECT pg_advisory_unlock(77)")
+    until(lambda: database.effects("callback"))

@@ -398,7 +398,8 @@ def _run_with_signals(
         state, value = _call(task, request, propagates)
         if request.dhara:  # the hooks clean up, but do not run in an exception handler
             cutoff.allow_cleanup_queries(_notes.get_run(request.dhara))
-        if _is_abandoned(request):  # a thread has outlived its time limit, and the task has failed already
+        if request.dhara and _is_abandoned(request):  # a thread has outlived its time limit, so the task has failed
+            _notes.get_run(request.dhara).alarm.clear()
             state, value = states.FAILURE, TaskTimeout("the function has ended after the worker had given up on it")
         return finish(state, _run_final_hooks(task, request, state, value))
     finally:

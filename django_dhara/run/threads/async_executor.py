@@ -15,6 +15,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.urls import get_script_prefix, set_script_prefix
 
+from django_dhara.errors import SoftTimeout
 from django_dhara.run import cutoff, execution
 from django_dhara.run.connections import isolation
 from django_dhara.run.connections.lost_writes import outcome_after_rollback
@@ -162,6 +163,7 @@ class AsyncExecutor(Executor):
         with self._loop_lock:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
+                self._loop.set_exception_handler(_report_unless_stopped)
                 self._thread = start_thread("dhara-async", self._serve, self._fail).ident
             return self._loop
 
@@ -301,3 +303,9 @@ def _give_back(thread: BorrowedThread, run: Run) -> Future[None]:
             log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
 
     return thread.give_back(release_connections)
+
+
+def _report_unless_stopped(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Nobody awaits a `sync_to_async` call that a timeout has stopped, so asyncio would log its exception."""
+    if not isinstance(context.get("exception"), SoftTimeout | asyncio.CancelledError):
+        loop.default_exception_handler(context)

@@ -1,3 +1,5 @@
+from asyncio import CancelledError
+from contextlib import suppress
 from pathlib import Path
 
 from django_dhara import task
@@ -9,8 +11,9 @@ NOT_WITH = dict.fromkeys(["database", "memory"], "run_all() notices a timeout on
 
 @task(max_attempts=1, timeout=0.2)
 def writes_late(folder):
-    until(Path(folder, "go").exists)
     try:
+        with suppress(CancelledError):
+            until(Path(folder, "go").exists)
         Effect.objects.create(task="late")
     finally:
         Path(folder, "ended").touch()

@@ -1,6 +1,7 @@
 """A project that tracks its tasks with signals sees each task that runs, once, and how it has ended."""
 
 import sys
+import time
 from asyncio import CancelledError
 from contextvars import copy_context
 from copy import deepcopy
@@ -361,10 +362,19 @@ def test_a_run_that_has_lost_its_lease_reports_no_failure_and_its_hooks_may_quer
 def test_a_function_that_is_stopped_at_its_time_limit_calls_its_hooks(app, db, reason, expected):
     seen = []
 
-    @app.task(bind=True, after_return=lambda self, state, value, *_: seen.append(type(value).__name__))
+    def after_return(self, state, value, *_):
+        for _ in range(20):  # long enough for an alarm that is still set
+            time.sleep(0.005)
+        seen.append(type(value).__name__)
+
+    @app.task(bind=True, after_return=after_return)
     def stopped(self):
-        _notes.get_run(self.request.dhara).stop_reasons |= {reason}
-        raise CancelledError
+        run = _notes.get_run(self.request.dhara)
+        run.stop_reasons |= {reason}
+        try:
+            raise CancelledError  # as a refused query does
+        finally:
+            run.alarm.set(CancelledError)
 
     stopped.delay()
     run_one(raise_errors=False)
