@@ -359,7 +359,8 @@ def test_a_run_that_has_lost_its_lease_reports_no_failure_and_its_hooks_may_quer
 
 
 @pytest.mark.parametrize(("reason", "expected"), [(Stop.TIMED_OUT, ["TaskTimeout"]), (Stop.INTERRUPTED, [])])
-def test_a_function_that_is_stopped_at_its_time_limit_calls_its_hooks(app, db, reason, expected):
+def test_a_function_that_is_stopped_at_its_time_limit_calls_its_hooks(app, db, monkeypatch, reason, expected):
+    monkeypatch.setattr("django_dhara.run.interrupts._gets_signals", lambda thread: False)  # as on a worker's thread
     seen = []
 
     def after_return(self, state, value, *_):
