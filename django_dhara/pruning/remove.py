@@ -90,16 +90,17 @@ UNION ALL (SELECT upstream_id, (SELECT state::text FROM dhara_task WHERE id = up
 
 _AGE = "date_part('epoch', statement_timestamp() - finished_at)"
 #: Finds the messages that a further run of their sender might send again; see `mail/repeats.py`. Each gets a `keep`
-#: that is a quarter longer than its age, so that the pruner does not read it again in every round.
+#: of up to a day beyond its age, so that the pruner does not read it again in every round.
 _KEEP_MAIL = f"""/* dhara:keep_mail */
 WITH needed AS MATERIALIZED (
     SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id) WHERE (
         SELECT (SELECT starts_with(mail.idempotency_key, '{MAIL_KEY}' || {all_snoozes_sql("sender")} || ' ')
                 FROM dhara_task AS sender WHERE id = mail.parent_id AND state <> 'COMPLETED')
-        FROM dhara_task AS mail WHERE id = given.id AND starts_with(function, '{MAIL_TASKS}') AND state <> 'DEAD')
+        FROM dhara_task AS mail WHERE id = given.id AND starts_with(function, '{MAIL_TASKS}')
+          AND (state = 'COMPLETED' OR state = 'CANCELED' AND reason IS NULL))
 ),
 kept AS (
-    UPDATE dhara_task SET metadata = {with_option_sql("metadata", KEEP, f"ceil({_AGE} * 1.25)")}
+    UPDATE dhara_task SET metadata = {with_option_sql("metadata", KEEP, f"ceil({_AGE} + least({_AGE} / 4, 86400))")}
     WHERE id = ANY (ARRAY(SELECT id FROM dhara_task WHERE id = ANY (ARRAY(TABLE needed)) FOR NO KEY UPDATE SKIP LOCKED))
 )
 TABLE needed

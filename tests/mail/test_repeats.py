@@ -319,6 +319,13 @@ def test_a_mail_is_erased_at_once_but_kept_until_its_sender_has_completed(smtp, 
     assert not mails.exists()
 
 
+def test_an_expired_mail_is_pruned_although_its_sender_can_be_revived(smtp):
+    fails_after(lambda context: send(), attempts=1)
+    mails.update(state="CANCELED", reason="It expired before it could start.")
+    old_tasks.prune(here, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0)
+    assert not mails.exists()
+
+
 def test_a_project_needs_no_secret_key(smtp, monkeypatch):
     monkeypatch.setattr(seals, "settings", keyless := LazySettings())
     keyless.configure()

@@ -9,7 +9,7 @@ from tests.support.polling import until
 NOT_WITH = dict.fromkeys(["database", "memory"], "run_all() notices a timeout only when the function has ended")
 
 
-@task(max_attempts=1, timeout=0.2)
+@task(max_attempts=1, timeout=2)
 def writes_late(folder):
     try:
         with suppress(CancelledError):
