@@ -88,8 +88,15 @@ def identify(text: str) -> str:
     recipients = {name: sorted(map(str, _decode(attributes.pop(name)) or ())) for name in ("to", "cc", "bcc")}
     for value in data["headers"].values():
         rendered = rendered.replace(value.encode(), b"")
-    rendered = re.sub(rb"={15}\d+==", b"", rendered)  # Python's MIME boundaries are random
-    return json.dumps([attributes, recipients, data["envelope"], rendered.decode("latin-1")])
+    attachments = [*map(_describe_attachment, _decode(attributes.pop("attachments")) or ())]
+    text = json.dumps([attributes, recipients, attachments, data["envelope"], rendered.decode("latin-1")])
+    return re.sub(r"={15}\d+==", "", text)  # Python's MIME boundaries are random
+
+
+def _describe_attachment(value: Any) -> Any:
+    if isinstance(value, Message):
+        return value.as_bytes().decode("latin-1")
+    return [*map(_describe_attachment, value)] if isinstance(value, tuple) else _encode(value, str)
 
 
 def _build_mime(message: EmailMessage, *, is_required: bool) -> tuple[dict[str, str], bytes]:

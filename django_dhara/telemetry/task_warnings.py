@@ -34,7 +34,7 @@ class WarningKind(TextChoices):
     WAIT_CAUGHT = "wait_caught", _("The function went on after a wait")
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")
     ENQUEUED_BEFORE_FAILURE = "enqueued_before_failure", _("A retry may repeat tasks")
-    MAIL_SUPPRESSED = "mail_suppressed", _("Email from an earlier run was not sent again")
+    MAIL_SUPPRESSED = "mail_suppressed", _("Email from an earlier run was not enqueued again")
     FUNCTION_UNKNOWN = "function_unknown", _("No worker has the function")
     QUERY_REFUSED = "query_refused", _("A query was refused after a timeout")
 

@@ -11,7 +11,7 @@ from uuid import UUID
 from django.db import transaction
 
 from django_dhara.database import sql
-from django_dhara.encoding.stored_options import PREDECESSOR, with_options
+from django_dhara.encoding.stored_options import PREDECESSOR, SHARED, with_options
 from django_dhara.models import Task
 from django_dhara.results import read_results
 from django_dhara.signals import current_task
@@ -32,7 +32,11 @@ def rows_to_insert(database: str, rows: Sequence[Row]) -> list[Row]:
     existing_ids = find_existing(sql.on(database), calls)
     _set_duplicate_results(database, [row for row in rows if row.twin_key in existing_ids], existing_ids)
     ids_to_insert = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing_ids}
-    return [row for row in rows if row.twin_key is None or row.id in ids_to_insert]
+    new_rows = [row for row in rows if row.twin_key is None or row.id in ids_to_insert]
+    for row in new_rows if current_task.get() else ():
+        if row.twin_key and not row.is_part:  # the run may go on to add an equal call as its subtask
+            row.metadata = with_options(row.metadata, {SHARED: True})
+    return new_rows
 
 
 def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:

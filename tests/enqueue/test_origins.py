@@ -371,6 +371,8 @@ NO_ORIGINS = (
     "contrib/",
     "flows/link_tasks",
     "mail/backend",
+    "mail/repeats",
+    "unique/keys",
     "operate/correct",
     "testing/context",
     "tasks/rows",

@@ -355,6 +355,19 @@ def test_a_unique_part_of_two_jobs_is_canceled_with_the_second(how):
     assert (cancel(second), count(once)) == ("canceled", {"CANCELED": 1})
 
 
+@task(takes_context=True)
+def asks_and_adds(context):
+    once.enqueue(1)
+    context.add(once.bind(1))
+
+
+def test_a_unique_part_goes_on_if_its_own_job_has_enqueued_it_first():
+    job = asks_and_adds.enqueue()
+    run_one()
+    cancel(job)
+    assert count(once) == {"PENDING": 1}
+
+
 def test_a_shared_unique_part_is_only_canceled_by_itself():
     job, asked = a_job_with("chain"), once.enqueue(1)
     assert (cancel(job, subtasks=False), states(asked)) == ("canceled", ["PENDING"])

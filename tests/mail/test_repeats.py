@@ -3,9 +3,13 @@
 import gc
 from contextlib import suppress
 from datetime import timedelta
+from email.message import MIMEPart
+from email.mime.multipart import MIMEMultipart
+from email.mime.text import MIMEText
 from itertools import count
 from uuid import UUID, uuid4
 
+import django
 import pytest
 from asgiref.sync import sync_to_async
 from django.conf import LazySettings
@@ -144,6 +148,18 @@ def test_a_mail_goes_out_again_only_if_it_has_changed(smtp, field):
         message.attach("terms.txt", "Terms", "text/plain")
         CHANGES[field](message, f"code{min(context.attempt, 2)}")
         message.send()
+
+    fails_after(body)
+    assert len(smtp.received) == 2
+
+
+def test_the_random_boundary_of_an_attachment_does_not_matter(smtp):
+    def body(context):
+        part = MIMEMultipart() if django.VERSION < (6,) else MIMEPart()
+        if isinstance(part, MIMEPart):
+            part.make_mixed()
+        part.attach(MIMEText(f"Terms {min(context.attempt, 2)}"))
+        mail.EmailMessage("Hello", "Text", "shop@example.com", ["ann@example.com"], attachments=[part]).send()
 
     fails_after(body)
     assert len(smtp.received) == 2
@@ -344,6 +360,6 @@ def test_the_page_shows_what_was_suppressed(smtp, configure, admin_client, keeps
     configure(keep_summary=keeps_summary)
     result = fails_after(lambda context: send(), attempts=2)
     page = admin_client.get(reverse("admin:dhara_task_change", args=[result.id])).text
-    assert "Email from an earlier run was not sent again" in page
+    assert "Email from an earlier run was not enqueued again" in page
     assert f"had enqueued it as task {mails.get().id}" in page
     assert ("ann@example.com" in page) == keeps_summary

@@ -122,6 +122,7 @@ def test_the_queue_can_use_a_separate_database(crew, two):  # J14, F05
     log = shell(crew, two, ADMIN)
     assert "list 200 True" in log
     assert "retry 302" in log
+    two.queue.rows("UPDATE dhara_task SET run_at = now() WHERE state = 'PENDING'")  # it has kept its start time
     until(lambda: two.queue.states() == {"COMPLETED"})
     marks = {task for (task,) in two.default.rows("SELECT task FROM app_effect")}
     assert marks == {"kept", "committed", "canceled"}

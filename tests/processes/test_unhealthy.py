@@ -140,7 +140,7 @@ def test_an_unhealthy_worker_says_so(site, server, tmp_path):
     until(lambda: signs() == {True})
     health = site.run("dhara_health", "--worker", **server.env)
     assert health.ends() == 1
-    assert "cannot use the database" in health.log
+    assert "the database is unusable" in health.log
     site.repair("password")
     until(lambda: signs() == {False})
 
