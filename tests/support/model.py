@@ -211,7 +211,8 @@ def revive(task, now):
     if task.state not in REVIVABLE:
         return False, task
     new = {"failures": 0, "lost": 0, "interrupted": 0, "snoozed": 0, "canceled_at": None, "progress": None}
-    return True, replace(task, state=State.PENDING, run_at=now, finished_at=None, worker=None, **new)
+    run_at = max(task.run_at, now) if task.started_at is None else now
+    return True, replace(task, state=State.PENDING, run_at=run_at, finished_at=None, worker=None, **new)
 
 
 def run_now(task, now):
