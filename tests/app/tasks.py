@@ -607,6 +607,7 @@ def until_told_by_file(context, name, attribute):
     """Like `until_told`, but write to stderr, because the database may be unreachable."""
     mark(name)
     connection.close()
+    sys.stderr.write(f"waiting for {attribute}\n")
     while not getattr(context, attribute):
         time.sleep(0.01)
     sys.stderr.write(f"{attribute} was seen\n")

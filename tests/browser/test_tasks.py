@@ -360,6 +360,7 @@ def test_a_row_is_chosen_for_a_model_argument(browse, transactional_db, picture,
         page.goto(f"{LIST}run/?function=example_project.shop.tasks.reorder")
         with page.expect_popup() as opened:
             page.get_by_role("link", name="Choose…").click()
+        opened.value.wait_for_load_state()  # the link is shown before its script has loaded
         opened.value.get_by_role("link", name="Green tea").click()
         until(lambda: page.input_value("#id_argument-product") == str(tea.pk))
         page.fill("#id_argument-pieces", "3")

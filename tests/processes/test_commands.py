@@ -328,7 +328,7 @@ def test_a_function_is_told_that_the_worker_stops(crew, database):
 def test_a_function_is_told_that_its_lease_is_at_risk(crew, database, proxy):
     worker = crew.start(**proxy.env)
     task = database.add("until_told_by_file", "told", "lease_at_risk")
-    until(lambda: database.effects("told") == 1)
+    worker.says("waiting for lease_at_risk")  # its row is visible sooner, while the answer is still in the proxy
     proxy.freeze()
     worker.says("lease_at_risk was seen")
     proxy.thaw()

@@ -69,8 +69,8 @@ NOT_MEASURED = {
         probe reclaim register rename_schedule schedule_owner server slots stopped zone_change""",
     "runs only if another statement has found work or a problem": """
         advance_prune_cursor alert_add alert_error alert_schedule delete_{{noun}}s due_schedules hold_again
-        oldest_of_keys prune_cursor rescue spare stats_breakers stats_error_tasks stats_errors stats_failing_keys
-        stats_paused_keys store_summary sweep_messages tick {{verb}}""",
+        keep_mail oldest_of_keys prune_cursor rescue spare stats_breakers stats_error_tasks stats_errors
+        stats_failing_keys stats_paused_keys store_summary sweep_messages tick {{verb}}""",
     "reads neither tasks nor links": """
         alert_turn beat breakers group heartbeat_turn memory oldest_snapshot prune_surveys stats_breaker_keys
         record_origin slots_to_keep""",
