@@ -5,11 +5,10 @@ from __future__ import annotations
 import hmac
 import sys
 
-from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
 from django.utils.encoding import force_bytes
 
 from django_dhara.database.sql import Execute, array
+from django_dhara.encoding.seals import secret_keys
 
 #: A project that generates its key at each start must not fill the table. Running workers store their keys again.
 MAX_KEYS = 1000
@@ -53,10 +52,7 @@ def is_copy(execute: Execute, *, record: bool = False) -> bool:
 
 
 def _hash_keys() -> list[str]:
-    try:
-        keys = [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
-    except ImproperlyConfigured:  # a project without a site needs no key
-        keys = [""]
+    keys = secret_keys() or [""]
     return [hmac.new(force_bytes(key), b"django_dhara.origin", "sha256").hexdigest() for key in keys]
 
 

@@ -23,12 +23,17 @@ def matches(stored: bytes, hash_: bytes, key: str) -> bool | None:
     return stored in seals if seals else None
 
 
-def _seals(hash_: bytes, key: str) -> list[bytes]:
+def secret_keys() -> list[str | bytes]:
+    """Return `SECRET_KEY` and its fallbacks. A project without a site may have none."""
     try:
-        secrets = [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
-    except ImproperlyConfigured:  # Django requires the setting only when it is used
+        return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
+    except ImproperlyConfigured:
         return []
-    return [(_sign(b"", each)[:_PREFIX_BYTES] + _sign(hash_ + key.encode(), each))[:SEAL_BYTES] for each in secrets]
+
+
+def _seals(hash_: bytes, key: str) -> list[bytes]:
+    value = hash_ + key.encode()
+    return [(_sign(b"", each)[:_PREFIX_BYTES] + _sign(value, each))[:SEAL_BYTES] for each in secret_keys()]
 
 
 def _sign(value: bytes, secret: str | bytes) -> bytes:

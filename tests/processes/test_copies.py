@@ -88,7 +88,7 @@ def test_a_dump_that_is_loaded_over_existing_tables_is_a_copy(serves):
 
 
 def test_a_project_needs_no_key(serves, monkeypatch):
-    monkeypatch.setattr(origin, "settings", keyless := LazySettings())
+    monkeypatch.setattr("django_dhara.encoding.seals.settings", keyless := LazySettings())
     keyless.configure()
     assert serves("unused")
     restore()
