@@ -2,8 +2,8 @@
 
 A key is "mail ROUND DIGEST NUMBER". The round counts the sender's snoozes, so that a poller can send an equal message
 each time. The digest covers the sender, the message, and the place from which a retry would continue. The number
-counts the equal messages of one run that were not rolled back.
-`pruning/remove.py` keeps the keys of the current round until the sender has completed.
+counts the equal messages of one run that were not rolled back. `pruning/remove.py` keeps the keys of the current round
+until the sender has completed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from django_dhara.run.state import Run
     from django_dhara.tasks import Call
 
-#: Celery's tasks poll with `self.retry()`. If that is given an exception, the attempt has the class of that exception.
+#: Celery's tasks poll with `self.retry()`. Its attempts have this error class, unless it was given an exception.
 _CELERY_RETRY = "django_dhara.contrib.celery.exceptions.Retry"
 
 

@@ -174,10 +174,10 @@ def go_on_after_callbacks(folder):
     try:
         with transaction.atomic():
             transaction.on_commit(lambda: wait_for(Path(folder, "go")))
-            transaction.on_commit(lambda: time.sleep(0.1) or mark("callback"))
+            transaction.on_commit(lambda: time.sleep(0.1) or mark("callback"))  # time for a wrong interruption
         wait_for("/nowhere")
     finally:
-        time.sleep(0.1)
+        time.sleep(0.1)  # time for a second interruption
         mark("stopped")
 
 

@@ -22,5 +22,5 @@ def remind(context):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(_send, "bob").result()
     if context.lease == 1:
-        time.sleep(NEVER)
+        time.sleep(NEVER)  # until the test kills the worker
     _send("cy")

@@ -28,7 +28,7 @@ def ring(alarm):
     setter.start()
     setter.join()
     for _ in range(5):
-        time.sleep(interrupts.CHECK_SECONDS)
+        time.sleep(interrupts.CHECK_SECONDS)  # the watcher announces none of its checks
 
 
 def wait():
