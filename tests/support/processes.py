@@ -243,8 +243,9 @@ class Crew:
         statement = """
             SELECT 1 FROM dhara_worker AS worker JOIN pg_stat_activity AS session
                 ON session.application_name = left('dhara worker ' || worker.id, 21)
-            WHERE worker.pid = %s AND session.query ~ 'dhara:(claim|rescue|stats|reaper|prune|owned|next|has)|pg_notify'
-        """
+            WHERE worker.pid = %s
+              AND session.query ~ 'dhara:(claim|rescue|stats|reaper|prune|owned|next|has_held|has_dead_rows)|pg_notify'
+        """  # none of these statements runs while the worker is still connecting
         return self.database.rows(statement, worker.pid)
 
     def run(self, *words, prefix=(), **env):
@@ -325,16 +326,17 @@ class Proxy:
 
     def _lead(self, client):
         server = socket.socket(socket.AF_UNIX)
+        self._sockets |= {client, server}  # before the check, or a connection could escape a refusal and a cut
         try:
             if self.refuses:
                 raise ConnectionRefusedError
             server.connect(self.target)
         except OSError:
             self.refused += 1
+            self._sockets -= {client, server}
             client.close()
             server.close()
             return
-        self._sockets |= {client, server}
         doomed = Event()
         back = Thread(target=self._pump, args=(server, client, doomed, self._answers), daemon=True)
         back.start()
