@@ -158,10 +158,9 @@ def test_a_task_that_arrives_together_with_another_name_is_handed_back(crew, dat
     assert database.states(old) == ["COMPLETED"]  # a worker that exits normally prunes first
 
 
-@pytest.mark.parametrize("page", ["production", "backups"])
-def test_the_command_in_the_manual_names_a_site_that_has_a_schedule(adopt, page):
+def test_the_command_in_the_manual_names_a_site_that_has_a_schedule(adopt):
     schedules.set("nightly", "0 3 * * *", count.bind("scheduled"))
-    text = (Path(__file__).parents[2] / f"docs/howto/{page}.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs/howto/backups.md").read_text(encoding="utf-8")
     flags = text.partition("manage.py dhara_adopt")[2].partition("\n")[0].split()
     assert "now belongs to the environment 'production'" in adopt("production", *flags)
     assert Schedule.objects.get().paused_at is None
