@@ -73,6 +73,12 @@ class ShardedBackend(BaseTaskBackend):
         """Enqueue calls that belong to the same shard."""
         return enqueue_many(map(self._own, calls))
 
+    @blocking("acollect")
+    def collect(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Collect one call in its shard. Each shard has its own groups."""
+        [call] = routing.route([self._own(Call(task, tuple(args), kwargs))])
+        backend_of(call.task).collect(call.task, args, kwargs)
+
     def _own(self, call: Call) -> Call:
         """Return the call for this backend, even if its task names another one."""
         _ = self.shards

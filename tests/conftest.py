@@ -99,6 +99,13 @@ def _nothing_is_remembered(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
+def _only_some_tests_collect(request, monkeypatch):
+    """A worker in this process would poll for the `Collect` of any test module that pytest has imported."""
+    if request.path.parent.name != "collected":
+        monkeypatch.setattr(registry, "collects", lambda backend: False)
+
+
+@pytest.fixture(autouse=True)
 def _no_worker_watches_queries():
     """If a test has run a worker in this process, remove the hooks that the worker has added to the connections."""
     yield

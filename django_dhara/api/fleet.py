@@ -52,7 +52,8 @@ def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCou
         suspects=active_counts.suspects,
         awaiting=backlog.awaiting,
         in_line=backlog.in_line,
-        at_least=backlog.is_capped or backlog.is_held_capped,
+        collected=backlog.collected.number,
+        at_least=backlog.is_capped or backlog.is_held_capped or backlog.collected.is_capped,
         oldest_ready_at=backlog.ready_since,
     )
 

@@ -422,6 +422,7 @@ class Queue(BaseModel):
     )
     awaiting: int = Field(description="HELD tasks that are waiting for other tasks.")
     in_line: int = Field(description="HELD tasks that are waiting because of a limit or a paused function.")
+    collected: int = Field(description="Values from `collect()` that are not in a task yet.")
     at_least: bool = Field(description="True if counting stopped early, so there may be more tasks.")
     oldest_ready_at: Timestamp | None = Field(description="When the oldest ready task became due.")
 

@@ -13,6 +13,7 @@ from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.stats import current, failures
 from django_dhara.stats.attention_items import CRITICAL
+from django_dhara.stats.collected import count_collected
 
 NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,
@@ -59,6 +60,21 @@ def check_backlog(case: BackendContext) -> Iterator[Finding]:
     for queue, seconds in case.late_queues(are_served=True).items():
         description = f"the oldest ready task of {queue} has waited for {format_duration(seconds)}"
         yield BACKLOG.finding(description, queue=queue, seconds=seconds)
+
+
+COLLECTED_OVERDUE = ProblemType(
+    "dhara.D099", Severity.ERROR,
+    "Collected values are not becoming tasks",
+    "Any worker of the backend turns them into tasks, so there is none, or its statements fail.",
+    "manage.py dhara_worker --backend {backend}",
+)  # fmt: skip
+
+
+def check_collected_values(case: BackendContext) -> Iterator[Finding]:
+    now = current.read_time(case.db.execute)
+    counts = count_collected(case.db.execute, case.alias)
+    if queues := sorted(queue for (_, queue), values in counts.items() if values.is_overdue(now)):
+        yield COLLECTED_OVERDUE.finding(f"values are overdue in {format_list(queues)}", backend=case.alias)
 
 
 SUSPECTS = ProblemType(

@@ -23,7 +23,7 @@ The plain value can be searched and redacted like any other. Its note is stored 
                                            "QueryDict", "frozendict" and "bytearray"
     ["deque", note, maxlen]
     ["fold", note], ["tzname", note, name] a datetime or a time with `fold=1`, or with a fixed offset that has a name
-    ["classes", note, [record, ...]]       around a whole value; see `records.py`
+    ["classes", note, [record, ...]]       around a whole value, or a collected one; see `records.py`
     ["schema", note, name]                 around a result whose instances are in a schema of django-tenants
 
 `class` is the name of a class in the annotation, and `record` is a position in the list of records. Table formats 3 to

@@ -105,7 +105,8 @@ class _Restorer:
         return [self.restore(item, note, annotation) for item, note in pairs]
 
     def _restore_classes(self, plain: Any, annotation: Annotation, note: Note, class_records: list[Any]) -> Any:
-        self._records = class_records
+        if class_records != self._records:  # each value of a collected list has its own records
+            self._records, self._changed = class_records, {}
         return self.restore(plain, note, annotation)
 
     def _restore_schema(self, plain: Any, annotation: Annotation, note: Note, schema: str) -> Any:

@@ -5,12 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.schema import TABLE_FORMAT
 from django_dhara.database.sql import Execute, array
 from django_dhara.tasks.rows import NewTask as NewTask  # noqa: PLC0414
+
+
+class StartedTask(NamedTuple):
+    """A task that a worker has inserted, for a schedule or for collected calls."""
+
+    id: UUID
+    function: str
+    queue: str
+
 
 _INSERT_INTO = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,

@@ -4,6 +4,7 @@
     reaper.py        rescues the tasks of lost workers
     surveyor.py      keeps up the survey that replaces slow scans under an old snapshot
     scheduler.py     enqueues the tasks of schedules
+    collector.py     turns collected calls into tasks
     pruner.py        deletes old tasks and records
     retention.py     plans the pruner's scans, and erases tasks
     memory_limit.py  drains a worker that uses too much memory

@@ -10,16 +10,15 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.conf import Options
-from django_dhara.database import notify
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import payload
 from django_dhara.errors import DharaError
 from django_dhara.limits.keys import line_of
-from django_dhara.run import announcements
+from django_dhara.run.announcements import announce_new_tasks
 from django_dhara.schedules import define, renames, tick, zone_change
-from django_dhara.schedules.tick import DueSchedule, StartedTask
+from django_dhara.schedules.tick import DueSchedule
 from django_dhara.tasks import Task, registry
-from django_dhara.telemetry import counters, log_lines
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -94,7 +93,7 @@ class Scheduler:
         ready_schedules = self._get_ready_schedules(current_schedules)
         started_tasks, has_advanced = tick.start_due_slots(execute, alias, self._options, now, ready_schedules)
         if started_tasks:
-            self._announce(execute, started_tasks)
+            self._run_on_signal_thread(*announce_new_tasks(execute, self._backend, self._options, started_tasks))
         if has_advanced or not schedules or len(known_schedules) < len(schedules):
             return 0.0
         return COMPUTING_SECONDS if len(ready_schedules) < len(current_schedules) else LOCKED_SECONDS
@@ -116,15 +115,6 @@ class Scheduler:
                 self._limit_keys[schedule] = None
                 self._run_on_signal_thread(partial(_compute_limit_keys, self._limit_keys, task, schedule))
         return ready_schedules
-
-    def _announce(self, execute: Execute, started: list[StartedTask]) -> None:
-        if self._options.notify:
-            notify.send_on(execute, self._backend.alias, {task.queue for task in started})
-        for task in started:
-            counters.ENQUEUED.add(self._backend.alias, task.queue, task.function)
-        self._run_on_signal_thread(
-            *announcements.scheduled_task_signals(type(self._backend), self._options.database, started)
-        )
 
     def _import_functions(self, paths: set[str]) -> None:
         """Try to import functions that are not registered yet, to find out whether this worker can run them."""

@@ -28,7 +28,8 @@ from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
 from django_dhara.stats.attention_items import CRITICAL
-from django_dhara.stats.current import count_due_in_line, count_not_due
+from django_dhara.stats.collected import format_total
+from django_dhara.stats.current import QueueBacklog, count_due_in_line, count_not_due
 from django_dhara.stats.limits import LimitState, PausedFunction, redact_key_value
 from django_dhara.stats.schedules import ScheduleOverview
 
@@ -105,6 +106,8 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
         }
     if not_due:
         yield "  ".join(f"{state_label(state)} {number}" for state, number in not_due.items())
+    if collected := format_total(queue.collected for queue in overview.waiting or ()):
+        yield f"{_('Collected values')} {collected}"
     in_line, is_capped = count_due_in_line(counts, overview.waiting or ()) if counts else (0, False)
     if counts and (in_line or counts.awaiting):
         yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
@@ -309,7 +312,7 @@ def as_json(overview: Overview) -> dict[str, object]:
         "queues": {name: _tally_as_json(tally) for name, tally in history.queues.items()} if history else None,
         "functions": {name: _tally_as_json(tally) for name, tally in history.functions.items()} if history else None,
         "points": [*map(_point_as_json, history.points)] if history else None,
-        "waiting": [backlog._asdict() for backlog in overview.waiting] if overview.waiting is not None else None,
+        "waiting": [*map(_backlog_as_json, overview.waiting)] if overview.waiting is not None else None,
         "workers": [worker._asdict() for worker in overview.workers] if overview.workers is not None else None,
         "schedules": schedules.schedules._asdict() if schedules else None,
         "next_slots": [slot._asdict() for slot in schedules.next_slots] if schedules else None,
@@ -328,6 +331,10 @@ def as_json(overview: Overview) -> dict[str, object]:
             for item in overview.attention
         ],
     }
+
+
+def _backlog_as_json(backlog: QueueBacklog) -> dict[str, object]:
+    return backlog._asdict() | {"collected": backlog.collected._asdict()}
 
 
 def _limit_as_json(limit: LimitState) -> dict[str, object]:

@@ -144,6 +144,9 @@ class Scrape:
             age = (now - backlog.ready_since).total_seconds() if backlog.ready_since else 0.0
             ages = self._values["dhara_queue_oldest_ready_seconds"]
             ages[labels] = max(ages.get(labels, 0.0), age)
+            if backlog.collected.number:
+                collected = self._values["dhara_queue_collected_values"]
+                collected[labels] = collected.get(labels, 0) + backlog.collected.number
             paused_values = self._values["dhara_queue_paused"]
             paused_values[labels] = max(paused_values.get(labels, 0), backlog.paused_at is not None)
 
@@ -224,6 +227,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
         ("backend", "queue", "status"),
     ),
     "dhara_queue_oldest_ready_seconds": ("How long the oldest ready task has been waiting.", ("backend", "queue")),
+    "dhara_queue_collected_values": ("Collected values that are not in a task yet, if any.", ("backend", "queue")),
     "dhara_queue_paused": ("1 if the queue is paused, otherwise 0.", ("backend", "queue")),
     "dhara_workers": (
         "Workers by status. A worker is late if its last heartbeat is older than its lease.",

@@ -12,6 +12,7 @@ if not apps.is_installed("django_dhara"):  # clearer than Django's own error abo
 
 from django_dhara.models.alerts import AlertMessage, AlertState, HeartbeatTurn
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
+from django_dhara.models.collected import CollectedCall
 from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, BreakerKey, Limit, LimitKey, Override
@@ -57,6 +58,7 @@ __all__ = [
     "Attempt",
     "BreakerKey",
     "BulkChange",
+    "CollectedCall",
     "Command",
     "Environment",
     "Event",

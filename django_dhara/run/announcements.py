@@ -23,20 +23,24 @@ from django.utils import timezone
 from django_dhara import signals
 from django_dhara.access import redaction
 from django_dhara.compat import TaskError, task_enqueued, task_finished
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.sql import Execute
 from django_dhara.encoding.calls import stored_result_of
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import RescuedTask
+from django_dhara.lifecycle.insert import StartedTask
 from django_dhara.limits.breakers import BreakerState
 from django_dhara.limits.keys import split_key
 from django_dhara.models import Task
 from django_dhara.results import append_canceled_error, read_results
 from django_dhara.run.context import build_run_result
 from django_dhara.run.state import Run
-from django_dhara.schedules.tick import StartedTask
 from django_dhara.signals import call_while_handling, calls_user_code, has_active_receivers, send_signal
 from django_dhara.states import EXPECTED, QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 from django_dhara.steps.running.steps import FOREVER
-from django_dhara.telemetry import log_lines, log_receivers, tracing
+from django_dhara.tasks.backends import Backend
+from django_dhara.telemetry import counters, log_lines, log_receivers, tracing
 
 Call = Callable[[], Any]
 
@@ -330,8 +334,17 @@ def announce_given_up(backend: type, database: str, ids: list[UUID]) -> None:
         signals.current_log_fields.reset(token)
 
 
+def announce_new_tasks(execute: Execute, backend: Backend, options: Options, tasks: list[StartedTask]) -> list[Call]:
+    """Count the tasks that a worker has inserted, wake their queues, and return the calls that send their signals."""
+    if options.notify:
+        notify.send_on(execute, backend.alias, {task.queue for task in tasks})
+    for task in tasks:
+        counters.ENQUEUED.add(backend.alias, task.queue, task.function)
+    return scheduled_task_signals(type(backend), options.database, tasks)
+
+
 def scheduled_task_signals(backend: type, database: str, started: Sequence[StartedTask]) -> list[Call]:
-    """Return the calls that send the signals for tasks enqueued by schedules. The signal thread runs them."""
+    """Return the calls that send the signals for tasks that have no caller. The signal thread runs them."""
     active_signals = [
         signal for signal in (task_enqueued, signals.task_committed) if has_active_receivers(signal, logging.DEBUG)
     ]

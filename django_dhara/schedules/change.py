@@ -13,11 +13,11 @@ from django_dhara.conf import Options
 from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.database.sql import Execute
 from django_dhara.database.times import to_utc
-from django_dhara.lifecycle.insert import insert
+from django_dhara.lifecycle.insert import StartedTask, insert
 from django_dhara.schedules.define import load_recurrence, next_slot_and_start
 from django_dhara.schedules.delete import delete_schedules
 from django_dhara.schedules.slots import TaskSlot
-from django_dhara.schedules.tick import DueSchedule, StartedTask, build_slot_row
+from django_dhara.schedules.tick import DueSchedule, build_slot_row
 from django_dhara.tasks import registry
 from django_dhara.tasks.rows import new_task
 from django_dhara.unique.deduplicate import find_existing, group_by_unique_key

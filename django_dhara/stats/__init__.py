@@ -10,6 +10,7 @@ metrics take every fact and threshold that they share from this package.
     summaries.py        stores the sums of past periods
     aggregates.py       run statistics for a period
     current.py          the current state of tasks, workers and snapshots
+    collected.py        the collected values that are not in a task yet
     survey.py           where to find those tasks under an old snapshot
     rules.py            the thresholds for queues, failing functions and leases
     schedules.py        the current state of schedules and topics, and their problems

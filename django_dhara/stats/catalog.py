@@ -142,6 +142,12 @@ UNSERVED = ProblemType(
     "unserved", CRITICAL, _WORKERS, needs=("waiting", "workers"), remedy=_CHECK_QUEUES,
     describe_end=endings.describe_queue, describe_more=_more_queues, continues="behind", hidden_by=("no_workers",),
 )  # fmt: skip
+COLLECTED_OVERDUE = ProblemType(
+    "collected_overdue", CRITICAL, _WORKERS, needs=("waiting", "workers"),
+    remedy=gettext_lazy("Start a worker, or read the log of the running ones."),
+    describe_end=lambda ended: _("No collected value of queue %s is overdue now.") % ended.name,
+    describe_more=_more_queues, hidden_by=("no_workers",),
+)  # fmt: skip
 PAUSED = ProblemType(
     "paused", "warning", Page("queue_changelist", gettext_lazy("Queues")), needs=("waiting",), remedy=_RESUME,
     describe_end=lambda ended: _("Queue %s was resumed.") % ended.name, describe_more=_more_queues,

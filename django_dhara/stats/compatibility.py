@@ -98,6 +98,7 @@ class Report:
 class _Source(NamedTuple):
     """A table of calls. The other fields are SQL."""
 
+    table: str
     noun: str
     name: str
     hash: str
@@ -111,17 +112,19 @@ class _Source(NamedTuple):
 #: Running tasks are included, since a retry or a replay will use the new code. Each state has its own partial index.
 _STATES = f"{WAITING} OR {SUSPECTED} OR state = 'RUNNING' OR {AWAITING} OR {IN_LINE}"
 _TASKS = _Source(
-    "task", "id::text", "uuid_hash(id)", f"cancel_requested_at IS NULL AND ({_STATES})",
+    "dhara_task", "task", "id::text", "uuid_hash(id)", f"cancel_requested_at IS NULL AND ({_STATES})",
     "id = ANY (%(names)s::text[]::uuid[]) AND state IN ('PENDING', 'HELD')",
     f"metadata -> '{payload.OPTIONS_KEY}' ->> '{stored_options.LAYOUT}'",
 )  # fmt: skip
 #: A worker that has the function of a schedule in code replaces the stored arguments when it starts.
 _SCHEDULES = _Source(
-    "schedule", "name", "hashint8(id)",
+    "dhara_schedule", "schedule", "name", "hashint8(id)",
     "paused_at IS NULL AND next_slot IS NOT NULL AND NOT (source = 'CODE' AND function = ANY (%(declared)s::text[]))",
     "name = ANY (%(names)s::text[])",
 )  # fmt: skip
-_HAS_TASK_TABLE = "/* dhara:compare_tables */ SELECT to_regclass('dhara_task') IS NOT NULL"
+#: A deleted row only takes its value out of a collected list.
+_COLLECTED = _Source("dhara_collected", "collected call", "id::text", "hashint8(id)", "true", "false")
+_HAS_TABLE = "/* dhara:compare_tables */ SELECT to_regclass(%(table)s) IS NOT NULL"
 
 
 def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
@@ -133,11 +136,10 @@ def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequ
         backends: all of the project's backends, to also find the calls of other aliases. Do that once per database.
     """
     report = Report()
-    [[has_task_table]] = execute(_HAS_TASK_TABLE, {})
-    if not has_task_table:  # a project's first deploy runs the check before `migrate`
-        return report
-    registry.importable()  # so that a broken module is not blamed on the first function
-    for source in (_TASKS, _SCHEDULES):
+    for source in (_TASKS, _SCHEDULES, _COLLECTED):
+        if not execute(_HAS_TABLE, {"table": source.table})[0][0]:  # the check runs before `migrate`
+            continue
+        registry.importable()  # so that a broken module is not blamed on the first function
         (comparison := _Comparison(execute, backend, options, source, report)).run()
         if backends:
             comparison.find_stranded(backends)
@@ -149,10 +151,10 @@ _COUNTS = f"""/* dhara:compare_counts */
 SELECT function, count(*), sum(cost), coalesce(sum(cost) FILTER (WHERE may_be_typed), 0) FROM (
     SELECT function, 1 + pg_column_size(payload) / {BYTES_PER_COST} AS cost,
            pg_column_size(payload) > 2000 OR payload ? 'types' AS may_be_typed
-    FROM dhara_{{noun}} WHERE backend = %(backend)s AND {{condition}} {{limit}}) AS call
+    FROM {{table}} WHERE backend = %(backend)s AND {{condition}} {{limit}}) AS call
 GROUP BY function ORDER BY function"""
 _STRANDED = """/* dhara:compare_backends */
-SELECT function, backend, count(*) FROM (SELECT function, backend FROM dhara_{noun} WHERE {condition} {limit}) AS call
+SELECT function, backend, count(*) FROM (SELECT function, backend FROM {table} WHERE {condition} {limit}) AS call
 WHERE backend <> ALL (%(aliases)s::text[]) GROUP BY 1, 2 ORDER BY 1, 2"""
 #: The sample of a function consists of one in `shapes` calls. One in `values` is returned whole if the third pass needs
 #: it. The hash makes the sample the same each time.
@@ -165,7 +167,7 @@ SELECT function, count(*), min(name), positional, keywords, follows, layout, tex
                AS keywords,
            CASE WHEN is_valid AND {{hash}} %% "values" = 0 AND (is_command OR payload ? 'types')
                 THEN (payload - '{private.KEY}')::text END AS text
-    FROM dhara_{{noun}} JOIN unnest(%(functions)s::text[], %(shapes)s::int[], %(values)s::int[], %(commands)s::bool[])
+    FROM {{table}} JOIN unnest(%(functions)s::text[], %(shapes)s::int[], %(values)s::int[], %(commands)s::bool[])
                              AS share(function, shapes, "values", is_command) USING (function),
          LATERAL (SELECT jsonb_typeof(payload -> 'args') = 'array' AND jsonb_typeof(payload -> 'kwargs') = 'object'
                   AS is_valid) AS form
@@ -270,7 +272,7 @@ class _Comparison:
     def _report_missing_rows(self) -> None:
         missing = dict(self._find_missing_rows())
         if missing:
-            statement = "/* dhara:compare_again */ SELECT function, {name} FROM dhara_{noun} "
+            statement = "/* dhara:compare_again */ SELECT function, {name} FROM {table} "
             statement += "WHERE backend = %(backend)s AND {still_waits} ORDER BY 1, 2"
             for call in self._read(statement, names=[name for _, name in missing]):
                 if call in missing:

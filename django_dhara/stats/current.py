@@ -28,6 +28,7 @@ from django_dhara.search.sources import USE_INDEXES
 from django_dhara.search.state_words import NOT_DUE, SHOWN_STATE, Pending
 from django_dhara.stats import rules, survey
 from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.stats.collected import CollectedValues, count_collected
 from django_dhara.stats.survey import KNOWN_LANES, LANES_CTE, SURVEYED_LANES_CTE, Survey
 from django_dhara.tasks.backends import configured_databases
 
@@ -155,6 +156,7 @@ class QueueBacklog(NamedTuple):
     #: The state, shown state and number of the limited tasks and suspects that are not due. `scheduled` omits them.
     later: tuple[tuple[str, str, int], ...] = ()
     is_later_capped: bool = False
+    collected: CollectedValues = CollectedValues()
 
     @property
     def held(self) -> int:
@@ -235,7 +237,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
         rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
         held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
-        later = execute(_LATER, {"backend": backend})
+        later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
     queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9]) for row in rows}
     for backend_alias, queue, awaiting, in_line, in_line_due, is_capped in held_counts:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
@@ -252,6 +254,8 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
             next_retry=min(filter(None, (backlog.next_retry, next_retry)), default=None),
             is_later_capped=is_capped,
         )
+    for name, values in collected.items():
+        queues[name] = queues.get(name, QueueBacklog(*name))._replace(collected=values)
     return [queues[name] for name in sorted(queues)]
 
 

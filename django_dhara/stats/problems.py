@@ -125,6 +125,10 @@ def _check_queues(facts: Facts) -> Iterator[AttentionItem]:
         item = _check_queue(queue, facts)
         if item and (item.kind == "paused" or queue.backend not in no_worker_items):
             yield item
+        if queue.collected.is_overdue(facts.now) and queue.backend not in no_worker_items:
+            message = _("No worker has turned the collected values of queue %s into tasks.") % isolate_name(queue.queue)
+            fields: dict[str, Any] = {"backend": queue.backend, "queue": queue.queue, "number": queue.collected.number}
+            yield catalog.COLLECTED_OVERDUE.item(message, queue.collected.due_at, **fields)
 
 
 def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:

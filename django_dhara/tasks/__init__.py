@@ -8,6 +8,7 @@ backoff.py         the type of `backoff=`, and the policy that a plain duration 
 limits.py          `Limit` and `Rate`
 limit_keys.py      builds and parses the limit keys of a call
 unique.py          `Unique`, and the key of a call
+collect.py         `Collect`
 recurrence.py      `cron()` and `every()`
 cron_syntax.py     parses cron expressions, including common variants
 schedule_times.py  calculates when a schedule is due

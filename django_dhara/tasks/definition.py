@@ -10,6 +10,7 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, Unpack, overload
 from uuid import UUID
 
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.utils.module_loading import import_string
 
@@ -24,12 +25,14 @@ from django_dhara.errors import ScheduleError
 from django_dhara.tasks import celery_hints, registry
 from django_dhara.tasks.after import After, When, to_after
 from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.backoff import Backoff
 from django_dhara.tasks.options import (
     Delay,
     LimitOption,
     NoDelay,
     TaskLimits,
+    check_collection,
     check_options,
     convert_options,
     time_or_delay,
@@ -37,6 +40,7 @@ from django_dhara.tasks.options import (
 from django_dhara.tasks.static_types import P, R, TaskOptions
 
 if TYPE_CHECKING:
+    from django_dhara.tasks.collect import Collect
     from django_dhara.tasks.limits import AnyLimit
     from django_dhara.tasks.recurrence import Recurrence, Times
     from django_dhara.tasks.results import TaskResult
@@ -81,6 +85,8 @@ class Task(DjangoTask, Generic[P, R]):
     schedule: Sequence[Recurrence] = field(default=(), compare=False)
     #: If set, no new task is added while an equal one is waiting. See `Unique`.
     unique: Unique | None = field(default=None, compare=False)
+    #: The `collect` given to `@task`, which says how the calls of `collect()` become tasks. See `Collect`.
+    collection: Collect | None = field(default=None, compare=False)
     #: Limits on how many of the function's tasks run at once, and how often they start. See `Limit` and `Rate`.
     limits: Sequence[AnyLimit] = field(default=(), compare=False)
     #: The tasks that must end before this one starts.
@@ -139,6 +145,8 @@ class Task(DjangoTask, Generic[P, R]):
             object.__setattr__(self, "schedule", _clean_schedules(self))
         if self.limits and not isinstance(self.limits, TaskLimits):
             object.__setattr__(self, "limits", _clean_limits(self))
+        if self.collection is not None:
+            check_collection(self)
         registry.register(self)
 
     def __repr__(self) -> str:
@@ -238,6 +246,22 @@ class Task(DjangoTask, Generic[P, R]):
         """
         return Call(self, args and snapshot(args), kwargs and snapshot(kwargs), _bound_in=hooks.capture(self))
 
+    def collect(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Store a call in the current transaction, to be joined with others into one task; see `Collect`.
+
+        Args:
+            args, kwargs: the function's arguments, without the context. The list may have any length.
+
+        Raises:
+            InvalidTask: (Django's) the function has no `Collect`, or `using()` has set a key, a time or `after`.
+            ArgumentsError, PayloadError: as in `enqueue()`.
+        """
+        backend_of(self).collect(self, args, kwargs)
+
+    async def acollect(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Asynchronous version of `collect()`."""
+        await sync_to_async(self.collect, thread_sensitive=True)(*args, **kwargs)
+
 
 def _apply_route(task: Task) -> None:
     if not apps.apps_ready:  # the package of a project or of an earlier app defines this task
@@ -332,6 +356,7 @@ def task(
     also_writes_to: Sequence[str] = (),
     schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
+    collect: Collect | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
     keep: float | timedelta | None = None,
     erase: bool = False,
@@ -350,6 +375,7 @@ def task(
         schedule: a recurring schedule: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
             cron line, seconds or a timedelta also work.
         unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
+        collect: such as `Collect("ids")`, which lets `collect()` join the lists of many calls into one task.
         limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
         keep: how long to keep the task once it has COMPLETED, as seconds or a timedelta, instead of
             RETAIN_COMPLETED_SECONDS. It may be 0. It can extend the retention of a DEAD or CANCELED task, or of a task
@@ -385,6 +411,7 @@ def task(
             also_writes_to=also_writes_to,
             erase=erase,
             unique=unique,
+            collection=collect,
             limits=(limits,) if isinstance(limits, LimitOption) else limits,
             _is_lenient=False,
             **converted,

@@ -161,6 +161,11 @@ def with_schedules(backend: str) -> list[Any]:
     return [task for task in scheduled_tasks if can_store(backend, task.backend)]
 
 
+def collects(backend: str) -> bool:
+    """Return whether one of this backend's tasks has the option `collect`, without importing anything."""
+    return any(getattr(task, "collection", None) and can_store(backend, task.backend) for task in list(_tasks.values()))
+
+
 def imported(backend: str) -> list[str]:
     """Return the paths of this backend's tasks. Only modules that are already imported are considered."""
     return [path for path, task in list(_tasks.items()) if can_store(backend, task.backend)]

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
     from django_dhara.run.context import Context
     from django_dhara.tasks.backoff import Backoff
+    from django_dhara.tasks.collect import Collect
     from django_dhara.tasks.definition import Task
     from django_dhara.tasks.limits import AnyLimit
     from django_dhara.tasks.recurrence import Times
@@ -46,6 +47,7 @@ class TaskOptions(TypedDict, total=False):
     also_writes_to: Sequence[str]
     schedule: Times | Sequence[Times]
     unique: Unique | None
+    collect: Collect | None
     limits: AnyLimit | Sequence[AnyLimit]
     keep: float | timedelta | None
     erase: bool

@@ -35,6 +35,7 @@ class WarningKind(TextChoices):
     CLEANUP_UNFINISHED = "cleanup_unfinished", _("An interrupted run did not finish its cleanup")
     ENQUEUED_BEFORE_FAILURE = "enqueued_before_failure", _("A retry may repeat tasks")
     MAIL_SUPPRESSED = "mail_suppressed", _("Email from an earlier run was not enqueued again")
+    VALUES_DELETED = "values_deleted", _("Some collected values refer to deleted rows")
     FUNCTION_UNKNOWN = "function_unknown", _("No worker has the function")
     QUERY_REFUSED = "query_refused", _("A query was refused after a timeout")
 
@@ -48,6 +49,7 @@ MINOR_KINDS = frozenset(
         WarningKind.CLEANUP_UNFINISHED,
         WarningKind.RESULT_COPIED,
         WarningKind.MAIL_SUPPRESSED,
+        WarningKind.VALUES_DELETED,
     }
 )
 #: These kinds are minor until a task gets one in two runs. Their messages name the run, so that they are not merged.

@@ -30,7 +30,9 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_dhara.backend import DharaBackend, QueueBackend
+from django_dhara.collected.store import start_batches
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
+from django_dhara.database import sql
 from django_dhara.database.transactions import check_enqueue
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OWN_KEYS
@@ -46,20 +48,24 @@ from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.followers import follower_row
+from django_dhara.run.announcements import scheduled_task_signals
 from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
 from django_dhara.tasks import Call, registry, scopes
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.tasks.routing import on_shard
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import graph, memory_steps
+from django_dhara.testing.collected import KeptCall, take_rows
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
 from django_dhara.testing.shield import blocks_of_test_case
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
+    from django_dhara.collected.calls import NewCall
     from django_dhara.flows.tally import FlowTally
     from django_dhara.results import TaskResult
     from django_dhara.steps.messages import SendResult
@@ -68,10 +74,11 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
-#: The state of the test backends, keyed by backend alias: the enqueued calls, the published events (topic and
-#: arguments), and the end time of each throttle. This state is global, because Django creates a separate backend
-#: instance for each thread and context.
+#: The state of the test backends, keyed by backend alias: the enqueued and collected calls, the published events
+#: (topic and arguments), and the end time of each throttle. This state is global, because Django creates a separate
+#: backend instance for each thread and context.
 _entries: dict[str, list[Entry]] = {}
+_collected: dict[str, list[KeptCall]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 _throttles: dict[str, dict[str, datetime]] = {}
 #: The transactions of a TestCase in which that state was used: the connection, the block, and the earlier contents.
@@ -96,13 +103,14 @@ _too_deep: ContextVar[list[str] | None] = ContextVar("too_deep", default=None)
 def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
     if setting == "TASKS":
         _entries.clear()
+        _collected.clear()
         _events.clear()
         _throttles.clear()
 
 
 def _follow_test_case() -> None:
     """Forget what was added in the transaction of a TestCase once that has ended, as the database does."""
-    lists: list[list[Any]] = [*_entries.values(), *_events.values()]
+    lists: list[list[Any]] = [*_entries.values(), *_collected.values(), *_events.values()]
     while _test_blocks and _test_blocks[-1][1] not in blocks_of_test_case(_test_blocks[-1][0]):
         kept = set(map(id, _test_blocks.pop()[2]))
         for items in lists:
@@ -145,6 +153,7 @@ class MemoryBackend(QueueBackend):
     def clear(self) -> None:
         """Delete all recorded calls, events and throttles. This also happens when the TASKS setting is overridden."""
         self.memory.entries.clear()
+        _collected.pop(self.alias, None)
         self.events.clear()
         self.throttled_until.clear()
 
@@ -165,6 +174,11 @@ class MemoryBackend(QueueBackend):
         results = self.keep(rows)
         duplicates.note_if_repeatable(connections[self.settings.database], rows)
         return results
+
+    def store_collected(self, call: NewCall) -> None:
+        _follow_test_case()
+        due_at = timezone.now() + call.wait
+        _collected.setdefault(self.alias, []).extend(KeptCall(call, *part, due_at) for part in call.parts)
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
@@ -367,6 +381,10 @@ class InlineBackend(MemoryBackend):
     that waits for a message continues when it is sent.
     """
 
+    def store_collected(self, call: NewCall) -> None:
+        super().store_collected(call)
+        start_collected(self)
+
     def _commit(self, block: _AtomicBlock) -> None:
         super()._commit(block)
         for result in block.results:
@@ -403,6 +421,21 @@ def get_backend(alias: str) -> MemoryBackend | DharaBackend:
     if not isinstance(backend, MemoryBackend | DharaBackend):
         raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
     return backend
+
+
+def start_collected(backend: QueueBackend, ahead: timedelta = MAX_DELAY) -> bool:
+    """Turn the groups that are full, or due within `ahead`, into tasks. Return whether there were any."""
+    options, tasks, has_more = backend.settings, [], True
+    if isinstance(backend, MemoryBackend):
+        _follow_test_case()
+        rows = take_rows(_collected.get(backend.alias, []), options.max_payload_bytes, ahead)
+        return bool(rows and backend.keep(rows))
+    while has_more:
+        started, has_more = start_batches(sql.on(options.database), backend.alias, options, ahead=ahead)
+        tasks += started
+    for call in scheduled_task_signals(type(backend), options.database, tasks) if tasks else ():
+        call()
+    return bool(tasks)
 
 
 def release_and_run(new: Iterable[Entry] = ()) -> None:

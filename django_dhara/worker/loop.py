@@ -390,6 +390,9 @@ class Worker:
             raise _OutOfTime
         return execute(*args, **kwargs)
 
+    def has_seen_collected_calls(self) -> bool:
+        return self._releaser.has_seen_collected_calls
+
     def _check_burst(self) -> None:
         if self._burst is None or self._claims.rechecks_left or self._releaser.is_waiting:
             return

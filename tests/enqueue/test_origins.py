@@ -26,10 +26,10 @@ from django.urls import reverse
 from django.utils import timezone
 
 import django_dhara
-from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
+from django_dhara import Collect, Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
 from django_dhara.admin import task_action
 from django_dhara.checks import declarations
-from django_dhara.compat import task_backends
+from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.conf.routes import Route
 from django_dhara.database import sql
 from django_dhara.encoding.payload import OPTIONS_KEY
@@ -44,6 +44,7 @@ from django_dhara.operate.tasks import change
 from django_dhara.schedules import tick
 from django_dhara.tasks import Task, registry
 from django_dhara.testing import run_one
+from django_dhara.testing.backends import start_collected
 from django_dhara.testing.slots import fireable_schedules
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
@@ -127,6 +128,7 @@ OPTIONS = {
     "@task limits": Option(
         newest(lambda row: (row.state, row.line) == ("HELD", "pdf\n")), task={"limits": Limit(1, name="pdf")}
     ),
+    "@task collect": Option(of_function(lambda f: f.collection), task={"collect": Collect("ids")}),
     "@task name": Option(newest(lambda row: row.function == "shop.subject"), task={"name": "shop.subject"}),
     "@task aliases": Option(
         of_function(lambda f: registry.known("shop.old").func is f.func), task={"aliases": ["shop.old"]}
@@ -332,6 +334,11 @@ def by_enqueue(subject, given):
     subject.enqueue()
 
 
+def by_collect(subject, given):
+    subject.collect(ids=[1])
+    start_collected(subject.get_backend())
+
+
 ORIGINS = {
     "enqueue": Origin(by_enqueue, ("backend", "enqueue/plain", "enqueue/general", "enqueue/rows", "lifecycle/insert")),
     "bulk": Origin(
@@ -355,6 +362,8 @@ ORIGINS = {
     "edit": Origin(by_edit, ("admin/run_pages/views", "admin/run_pages/arguments_form")),
     "import": Origin(by_import, ("management/importers/move",)),
     "API": Origin(by_api, ("api/enqueue",)),
+    "collect": Origin(by_collect, ("collected/calls", "collected/store")),
+    "collect in memory": Origin(by_collect, (), MANUAL),
     "enqueue in memory": Origin(by_enqueue, ("testing/backends",), MANUAL),
     "part in memory": Origin(by_part, (), MANUAL),
     "event in memory": Origin(by_event, (), MANUAL),
@@ -434,7 +443,15 @@ OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {
 NOT_COPIED = ("idempotency_key", "unique", "run_after", "run_after, a time", "expires", "expires, a time")
 NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "keep", "erase", "unique", "metadata", "run_after")
 
+# A hook's other entries would not hold for all calls. The scopes have their own tests, as these use `unique`.
+OF_COLLECTED = {f"using {name}": refused(InvalidTask) for name in (*ONE_CALL, "run_after", "expires")} | {
+    "HOOKS metadata": has_no_effect,
+    **dict.fromkeys(("@task unique", "using unique", "HOOKS key_scope", "HOOKS scope_of"), None),
+}
+
 EXCEPTIONS = {
+    "collect": OF_COLLECTED,
+    "collect in memory": OF_COLLECTED,
     "slot": OF_SCHEDULES,
     "run_now": OF_SCHEDULES,
     "admin": OF_SCHEDULES,
@@ -461,7 +478,7 @@ def test_exceptions_name_only_existing_origins_and_options():
     assert {name for each in EXCEPTIONS.values() for name in each} <= set(OPTIONS)
 
 
-def template(context=None, result=None):
+def template(context=None, result=None, ids=()):
     """Each test case uses a copy of this function as its task."""
 
 
@@ -512,6 +529,7 @@ def test_an_option_takes_effect_or_the_user_is_told(db, settings, declare, origi
     configured = {"BACKEND": origin.backend, "QUEUES": [], "OPTIONS": option.settings}
     settings.TASKS = {"default": configured, "other": configured}
     in_code = {"schedule": every(hours=1)} if origin.make is by_slot_in_memory else {}
+    in_code |= {"collect": Collect("ids")} if origin.make is by_collect else {}
     function, given = declare(**in_code | option.task), option.using()
     subject = function.using(**given) if given else function
 

@@ -40,6 +40,7 @@ from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
 from django_dhara.stats.attention_items import CRITICAL
+from django_dhara.stats.collected import format_total
 from django_dhara.stats.current import count_due_in_line, count_not_due
 from django_dhara.tasks.shards import database_of
 
@@ -181,6 +182,8 @@ def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> 
         for state, (count, is_capped) in count_not_due(overview.waiting).items():
             if count or state != Pending.WAITING:
                 yield Card(state_label(state), format_number(count) + "+" * is_capped, "", links.tasks(state=state))
+        if collected := format_total(queue.collected for queue in overview.waiting):
+            yield Card(_("Collected values"), collected, _("not in a task yet"), "")
     if counts := overview.status_counts:
         yield from _held_card(counts, overview.waiting or (), links)
 
@@ -210,7 +213,10 @@ def _idle_ready_detail(overview: Overview) -> str:
     """Return the detail text for the "Ready" card when there are no ready tasks outside of paused queues."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
-    return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")
+    is_idle = overview.waiting is not None and not any(
+        queue.held or queue.collected.number for queue in overview.waiting
+    )
+    return _("nothing is waiting") if is_idle else ""
 
 
 def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:

@@ -34,6 +34,7 @@ from django_dhara.operate import tasks as operations
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
+from django_dhara.stats.collected import format_total
 from django_dhara.stats.current import count_not_due
 
 #: The maximum number of functions and workers on a queue's page.
@@ -299,12 +300,14 @@ class FormattedQueue:
 
     @property
     def not_due(self) -> list[tuple[str, SafeString | str]]:
-        """The label and number of the scheduled tasks, and of the retrying and the waiting ones if there are any."""
-        return [
+        """The label and number of the scheduled tasks, and of whatever else is waiting for its time."""
+        collected = format_total([self.row.waiting.collected] if self.row.waiting else [])
+        counts = [
             (state_label(state), self._count_link(count, is_capped=is_capped, state=state))
             for state, (count, is_capped) in count_not_due([self.row.waiting] if self.row.waiting else []).items()
             if count or state == Pending.SCHEDULED
         ]
+        return [*counts, (_("Collected values"), collected)] if collected else counts
 
     @property
     def held(self) -> SafeString | str:

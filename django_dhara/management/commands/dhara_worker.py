@@ -22,6 +22,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import Options, capacity
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.maintenance.collector import Collector
 from django_dhara.maintenance.memory_limit import MemoryLimit
 from django_dhara.maintenance.pruner import Pruner
 from django_dhara.maintenance.reaper import Reaper
@@ -251,6 +252,9 @@ class Command(flags.Command):
             worker.services.append(MemoryLimit(worker))
         worker.services += _build_reapers(worker, reap=options["reap"])
         worker.services.append(Eraser(backend.alias, backend_options))
+        worker.services.append(
+            Collector(backend, backend_options, worker.has_seen_collected_calls, worker.run_on_signal_thread)
+        )
         if options["prune"]:
             worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
         if options["schedule"]:

@@ -47,7 +47,8 @@ DECLARE_SECONDS = 60.0
 #: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
 SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK},
-       {waits.HAS_CALLERS}, {waits.HAS_MESSAGES}
+       {waits.HAS_CALLERS}, {waits.HAS_MESSAGES},
+       EXISTS (SELECT FROM dhara_collected WHERE backend = %(backend)s)
 """
 
 
@@ -84,6 +85,7 @@ class Releaser(SettleListener):
         #: The tasks that have ended in this worker, and the coordinator's `claims_without_links` when this list began.
         self._ended: list[UUID] = []
         self._claims_without_links = 0
+        self.has_seen_collected_calls = False
 
     @property
     def due_at(self) -> float:
@@ -169,7 +171,8 @@ class Releaser(SettleListener):
         started_at = monotonic()
         [work] = execute(_HAS_SWEEP_WORK, {"backend": self._backend})
         resume_at = started_at + survey.pause_after(monotonic() - started_at)
-        has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages = work
+        has_limited, has_pending_limited, has_overdue, has_waiting, has_callers, has_messages, has_collected = work
+        self.has_seen_collected_calls |= has_collected
         receivers = waits.tasks_with_messages(execute, limit=BATCH) if has_messages else []
         self._advance.suspended.update(receivers)
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0

@@ -1,0 +1,52 @@
+"""Restores the arguments of a run to their original types, and loads their model instances."""
+
+from __future__ import annotations
+
+from django_dhara.collected.values import restore_existing, split_list
+from django_dhara.encoding import calls, stored_options
+from django_dhara.encoding.annotations import annotations_of
+from django_dhara.errors import Cancel, Discard, InstanceMissing
+from django_dhara.flows import inputs
+from django_dhara.logs.warn import warn
+from django_dhara.run.state import Run
+from django_dhara.telemetry.task_warnings import WarningKind
+
+_DELETED_BY_STEP = (
+    " Each run loads the arguments again. If the task deletes the row in a step, or must go on without it, make the "
+    "parameter a primary key, and then correct the arguments of this task."
+)
+
+
+def restore_arguments(run: Run) -> None:
+    """Replace the stored arguments of a run with the values that its function gets.
+
+    This runs inside the task's hooks, because a hook may select a tenant's schema. For an atomic task, it also runs
+    inside the task's transaction.
+    """
+    if run.typed_inputs:
+        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
+    claim = run.claim
+    may_continue = bool(claim.lease > 1 and run.task and run.task.takes_context)
+    collected = stored_options.collected_argument(claim.metadata)
+    try:
+        # Steps and checkpoints may refer to positions in a collected list, so it must not shrink between runs.
+        if collected in run.kwargs and not (may_continue and (claim.has_steps or claim.checkpoint)):
+            _restore_collected(run, collected)
+        else:
+            run.args, run.kwargs = calls.restore_call(run.task, run.args, run.kwargs, run.types, load=True)
+    except InstanceMissing as error:
+        raise Discard(f"An argument of this task is unavailable. {error}{_DELETED_BY_STEP * may_continue}") from None
+    run.types = None
+
+
+def _restore_collected(run: Run, name: str) -> None:
+    """A deleted instance only takes its own value out of the list."""
+    others = {key: value for key, value in run.kwargs.items() if key != name}
+    args, kwargs = calls.restore_call(run.task, run.args, others, run.types, load=True)
+    values = split_list(run.kwargs[name], run.types and run.types.kwargs.get(name))
+    existing = restore_existing(values, annotations_of(run.task)[name])
+    if values and not existing:
+        raise Cancel("All collected values refer to deleted rows.")
+    if missing := len(values) - len(existing):
+        warn(WarningKind.VALUES_DELETED, f"Left out {missing} of {len(values)} values, whose rows were deleted.", run)
+    run.args, run.kwargs = args, run.kwargs | kwargs | {name: existing}

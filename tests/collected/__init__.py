@@ -1,0 +1,1 @@
+"""Collected calls: `Collect` and `collect()`."""
