@@ -204,7 +204,9 @@ def _public() -> Iterator[tuple[str, Any]]:
 def task_fields() -> str:
     """Our options of a task, from the `#:` comments in tasks/definition.py, and the methods that we add or change."""
     fields = "\n".join(f"- `{name}`: {reason}" for name, reason in reasons(tasks.Task).items() if reason)
-    methods = "\n\n".join(_entry(f"Task.{name}", getattr(tasks.Task, name)) for name in ("using", "bind"))
+    methods = "\n\n".join(
+        _entry(f"Task.{name}", getattr(tasks.Task, name)) for name in ("using", "bind", "collect", "acollect")
+    )
     return f"{fields}\n\n{methods}"
 
 

@@ -22,7 +22,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
 
 from django_dhara.management import migration_digest
-from django_dhara.models import AppliedMigration, Task
+from django_dhara.models import AppliedMigration, CollectedCall, Task
 
 #: Dhara's own migrations that were rewritten after their release without changing their effect on the database. This
 #: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
@@ -100,14 +100,17 @@ def refuse_to_leave_tasks_to_version_1(backwards: Collection[migrations.Migratio
     """Stop `migrate` from going back to tables on which workers of 1.x would run the tasks of this version.
 
     Raises:
-        CommandError: the tables would be kept, and such tasks could still run or be revived.
+        CommandError: the tables would be kept, and such tasks could still run or be revived, or values are collected.
     """
     ours = [migration for migration in backwards if migration.app_label == "dhara"]
     drops_tables = any(not migration.dependencies for migration in ours)
-    if drops_tables or all(migration.name != "0030_refuse_old_workers" for migration in ours):
+    if drops_tables or not router.allow_migrate_model(database, Task):
         return
+    names = {migration.name for migration in ours}
+    if "0032_collected_calls" in names and CollectedCall.objects.using(database).exists():
+        raise CommandError("Collected values would be lost. Nothing was changed. Let a worker turn them into tasks.")
     tasks = Task.objects.using(database).filter(table_format__isnull=False).exclude(state="COMPLETED")
-    if router.allow_migrate_model(database, Task) and (count := tasks.count()):
+    if "0030_refuse_old_workers" in names and (count := tasks.count()):
         ids = ", ".join(map(str, tasks.order_by("id").values_list("id", flat=True)[:20]))
         raise CommandError(
             f"Dhara 2 has enqueued {count} task(s) that are not COMPLETED, which workers of Dhara 1 must not run. "

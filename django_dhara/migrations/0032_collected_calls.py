@@ -1,6 +1,8 @@
 import datetime
 from django.db import migrations, models
 
+from django_dhara.migrations._operations import RunDeferredSQL
+
 
 class Migration(migrations.Migration):
 
@@ -37,4 +39,5 @@ class Migration(migrations.Migration):
                 'constraints': [models.CheckConstraint(condition=models.Q(('due_at__range', (datetime.datetime(2, 1, 1, 0, 0, tzinfo=datetime.timezone.utc), datetime.datetime(9999, 1, 1, 0, 0, tzinfo=datetime.timezone.utc)))), name='dhara_collected_times')],
             },
         ),
+        RunDeferredSQL(),
     ]

@@ -9,6 +9,7 @@
 The run itself:
 
     execution.py      finds the function, calls it, and builds the outcome
+    arguments.py      restores the types and instances of the function's arguments
     state.py          `Run`
     context.py        the context that a function receives
     stored_steps.py   gives a run its steps
@@ -23,5 +24,5 @@ Stopping it:
 
     stops.py          the reasons to stop, and the response to each of them in each place
     cutoff.py         ends the run's statements and transactions
-    interrupts.py     raises soft timeouts, and CancelledError in plain functions; greenlets.py helps it
+    interrupts.py     raises soft timeouts, and CancelledError in plain functions
 """

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any
 from psycopg import Cursor, ServerCursor
 
 from django_dhara.errors import SoftTimeout
-from django_dhara.run import cutoff, greenlets
-from django_dhara.run.host import stacks
+from django_dhara.run import cutoff
+from django_dhara.run.host import greenlets, stacks
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run

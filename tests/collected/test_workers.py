@@ -5,7 +5,7 @@ from datetime import timedelta
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db.models import F
 from prometheus_client import CollectorRegistry
 
@@ -108,6 +108,12 @@ def test_a_deploy_check_finds_the_calls_of_a_removed_function(db):
     CollectedCall.objects.update(function="tests.app.collecting.removed")
     [mismatch] = compare(sql.on("default"), "default", task_backends["default"].settings).mismatches.values()
     assert str(mismatch).startswith("1 collected call of tests.app.collecting.removed: ")
+
+
+def test_migrating_back_does_not_drop_waiting_values(db):
+    reindex.collect(1, [1])
+    with pytest.raises(CommandError, match="Collected values would be lost"):
+        call_command("migrate", "dhara", "0031", verbosity=0)
 
 
 def output(*words):

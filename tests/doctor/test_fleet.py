@@ -174,6 +174,16 @@ def test_reports_a_queue_that_falls_behind(patient, frozen_patient, worker, wait
     assert "the oldest ready task of mail has waited for 60 min" in patient.has("dhara.D083").what
 
 
+def test_reports_collected_values_that_no_worker_takes(patient):
+    patient.does(
+        "INSERT INTO dhara_collected (backend, group_key, number, length, due_at, size, is_distinct, function, queue, "
+        "priority, payload, max_attempts, metadata) VALUES ('default', gen_random_uuid(), 1, 1, "
+        """now() - interval '1 h',
+        5, false, 'tests.app.tasks.count', 'mail', 0, '{"args": [1], "kwargs": {}}', 1, '{}')"""
+    )
+    assert patient.has("dhara.D099").what == "values are overdue in mail"
+
+
 def test_reports_suspect_tasks(patient, frozen_patient, worker):
     worker()
     patient.database.add("count", 1, lost=1)

@@ -13,10 +13,11 @@ from django_dhara.database import sql
 from django_dhara.health import checks
 from django_dhara.limits.rules import declare, limits_in_code
 from django_dhara.metrics.queue import Scrape
-from django_dhara.models import Minute, Task
+from django_dhara.models import CollectedCall, Minute, Task
 from django_dhara.operate import fleet
 from django_dhara.stats import held_problems, rules, schedules
 from django_dhara.tasks.backends import backend_of
+from tests.app.collecting import reindex
 from tests.app.limited import render
 from tests.app.tasks import add
 from tests.support.rows import a_task, ago, ahead
@@ -69,6 +70,12 @@ def test_a_ready_task_has_waited_too_long(offset, worker, seconds, id_, kind):
     a_task(run_at=ago(seconds + offset))
     assert doctor_finds(id_) == overview_shows(kind) == (offset > 0)
     assert gauge("dhara_queue_oldest_ready_seconds") == seconds + offset
+
+
+def test_collected_values_are_overdue(offset):
+    reindex.collect(1, [1])
+    CollectedCall.objects.update(due_at=ago(rules.BEHIND_SECONDS + offset))
+    assert doctor_finds("D099") == overview_shows("collected_overdue") == (offset > 0)
 
 
 def test_a_paused_queue_is_a_warning_once_a_task_is_due(offset):

@@ -383,6 +383,7 @@ NO_ORIGINS = (
     "mail/repeats",
     "unique/keys",
     "operate/correct",
+    "run/announcements",
     "testing/context",
     "tasks/rows",
     "tasks/celery_hints",

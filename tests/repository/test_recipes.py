@@ -25,6 +25,7 @@ from django.test import RequestFactory
 from django.urls import include, path
 
 from django_dhara import Context, Flow, Rate, cron, progress_url, revive
+from django_dhara.encoding import restore
 from django_dhara.errors import PayloadTooLarge
 from django_dhara.models import BreakerKey, Task
 from django_dhara.tasks import registry
@@ -53,6 +54,8 @@ PAGE = (PROJECT / "docs/howto/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, flags=re.MULTILINE | re.DOTALL))
 SPLIT = "Split an upload into parts"
 RECIPES[SPLIT] = (PROJECT / "docs/howto/split-a-job.md").read_text(encoding="utf-8")
+BULK = (PROJECT / "docs/topics/bulk.md").read_text(encoding="utf-8")
+RECIPES |= dict(re.findall(r"^## (A .*?)\n(.*?)(?=^## |\Z)", BULK, flags=re.MULTILINE | re.DOTALL))
 PARTIAL_OUTPUT, BESIDE_RUNSERVER = "Partial output, such as an LLM's answer", "The worker beside `runserver`"
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
@@ -129,7 +132,7 @@ def load(monkeypatch, tmp_path):
         return vars(sys.modules[name])
 
     def load(title):
-        module("shop", __path__=[], payments=Mock(), llm=Mock(), ocr=Mock())
+        module("shop", __path__=[], payments=Mock(), llm=Mock(), ocr=Mock(), search=Mock())
         module("shop.models", Customer=Customer, Endpoint=Endpoint, Order=Order, Product=Product, Statement=Statement)
         vars(sys.modules["shop.models"]).update(Document=Document, Page=Page)
         names = {}
@@ -463,28 +466,48 @@ def test_the_retry_of_a_tip_checks_the_subscription_again(campaign):
 # --------------------------------------------------------------------------------------- a backfill of a large table
 
 
+def test_many_changes_reach_the_search_server_in_a_few_requests(load, db):
+    recipe = load("A search index")
+    for number in range(1200):
+        recipe.article_changed(SimpleNamespace(site_id=number % 2, pk=number // 4))
+    run_all()
+    assert [call.args for call in recipe.search.update.call_args_list] == [(site, [*range(300)]) for site in (0, 1)]
+
+
+def test_a_customer_gets_one_digest_after_an_hour(load, tables, monkeypatch):
+    monkeypatch.setattr(restore, "_find_model", lambda label, _: Order if label.endswith("order") else Customer)
+    recipe, customer = load("A digest"), Customer.objects.create()
+    orders = Order.objects.bulk_create(Order(customer=customer, status=status) for status in ("paid", "lost", "sent"))
+    for order in orders:
+        recipe.send_digest.collect(order.customer, [order])
+    orders[1].delete()
+    assert run_all(at=HOUR / 2) == []
+    run_all(at=HOUR)
+    assert [each.body for each in mail.outbox] == [f"Order {orders[0].pk} is paid.\nOrder {orders[2].pk} is sent."]
+
+
 def test_a_backfill_continues_after_a_deploy_and_leaves_out_newer_rows(load, tables):
-    recipe, filled = load("A backfill of a large table"), []
-    orders = Order.objects.bulk_create(Order(price=3) for _ in range(5))
+    recipe, filled = load("A backfill"), []
+    orders = Order.objects.bulk_create(Order(price=3) for _ in range(1500))
 
-    def fill_total(order):
-        recipe.fill_total(order)
-        filled.append(order)
-        if len(filled) == 2:
+    def fill_totals(batch):
+        recipe.fill_totals(batch)
+        if not filled:
             simulate_shutdown()
+        filled.extend(batch)
 
-    sys.modules["shop.tasks"].fill_total = fill_total
+    sys.modules["shop.tasks"].fill_totals = fill_totals
     recipe.backfill_totals.enqueue()
-    assert [(result.state, result.progress) for result in run_all()] == [("PENDING", {"done": 2, "of": 5})]
+    assert [(result.state, result.progress) for result in run_all()] == [("PENDING", {"done": len(filled), "of": 1500})]
     Order.objects.create(price=3)
-    assert [result.return_value for result in run_all()] == [5]
+    assert [result.return_value for result in run_all()] == [1500]
     assert filled == orders
-    assert [order.total for order in Order.objects.order_by("pk")] == [6] * 5 + [None]
+    assert [order.total for order in Order.objects.order_by("pk")] == [6] * 1500 + [None]
 
 
 def test_a_backfill_that_died_of_a_bad_row_can_be_retried(load, tables):
     Order.objects.bulk_create([Order(price=3), Order(price=None), Order(price=3)])
-    result = load("A backfill of a large table").backfill_totals.enqueue()
+    result = load("A backfill").backfill_totals.enqueue()
     run_all(include_scheduled=True, raise_errors=False)
     assert (states(), Order.objects.filter(total=None).count()) == (["DEAD"], 3)
     Order.objects.filter(price=None).update(price=3)

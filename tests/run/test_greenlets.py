@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from django_dhara.run import greenlets
+from django_dhara.run.host import greenlets
 
 greenlet = pytest.importorskip("greenlet")
 

@@ -14,6 +14,7 @@ from django.db.models import QuerySet  # pyright: ignore[reportMissingImports]
 import django_dhara
 from django_dhara import (
     Call,
+    Collect,
     Context,
     Limit,
     Task,
@@ -263,3 +264,14 @@ async def async_steps(context: Context, users: QuerySet[User], read: Callable[[]
     assert_type(await context.astep("count", lambda: len("abc"), atomic=True), int)
     await context.astep("count", users.count)  # wrong, with stubs
     await context.astep("read", read())  # wrong
+
+
+@task(collect=Collect("ids", wait=timedelta(seconds=5)))
+def reindex(tenant_id: int, ids: list[int]) -> None: ...
+
+
+async def collected() -> None:
+    reindex.collect(1, [2])
+    await reindex.acollect(1, ids=[2])
+    reindex.collect(1, 2)  # wrong
+    await reindex.acollect([2])  # wrong

@@ -41,7 +41,8 @@ GROWING = {
     "the pause after a sweep grows with its duration": """
         expire has_held sweep_links sweep_waiters""",
     "the pause after a scrape grows with its duration, and only one process checks for alerts": """
-        stats_awaiting stats_held_lanes stats_in_line stats_lasting stats_later stats_limits stats_lines""",
+        stats_awaiting stats_collected stats_held_lanes stats_in_line stats_lasting stats_later stats_limits
+        stats_lines""",
 }
 #: The statements that this test does not run at both sizes, by the reason.
 NOT_MEASURED = {
@@ -52,7 +53,7 @@ NOT_MEASURED = {
         publish read_back replace report resolve return_token rewind_keys send start step_arguments step_available
         step_budgets step_failed step_insert step_link step_links step_read step_unlink step_update store_logs
         store_warnings take_keys take_places throttle throttle_streak token trim_logs twins unique_start wait
-        release_keys wait_again wait_for_earlier wait_parts wait_upstreams wake wake_answered""",
+        collect release_keys wait_again wait_for_earlier wait_parts wait_upstreams wake wake_answered""",
     "runs for a request or a command": """
         admin_known admin_states answer cancel compare_again compare_backends compare_counts compare_shapes
         compare_steps compare_tables copy count_conflict current_waits dead_letters dead_samples dead_upstreams doctor
@@ -74,6 +75,8 @@ NOT_MEASURED = {
     "reads neither tasks nor links": """
         alert_turn beat breakers group heartbeat_turn memory oldest_snapshot prune_surveys stats_breaker_keys
         record_origin slots_to_keep""",
+    "runs only in a project that collects calls, and its pause grows with its duration": """
+        collected_calls collected_exchange collected_groups""",
     "reads only the newest 100 tasks": """
         newest_lines""",
     "is measured under the names that its template yields": """

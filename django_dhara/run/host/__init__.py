@@ -2,6 +2,7 @@
 
 background.py      runs a short job on a new thread
 stacks.py          shows where a function is
+greenlets.py       lets an exception reach a function that waits for another greenlet
 output.py          keeps `print()` working when nothing reads the output
 stuck_handlers.py  keeps the log going while a log handler hangs
 hangup.py          handles SIGHUP and a closed terminal
