@@ -474,7 +474,9 @@ def test_many_changes_reach_the_search_server_in_a_few_requests(load, db):
     assert [call.args for call in recipe.search.update.call_args_list] == [(site, [*range(300)]) for site in (0, 1)]
 
 
-def test_a_customer_gets_one_digest_after_an_hour(load, tables, monkeypatch):
+def test_a_customer_gets_one_digest_after_an_hour(load, tables, monkeypatch, settings):
+    if HAS_MAILERS:
+        settings.MAILERS = {"default": {"BACKEND": LOCMEM}}
     monkeypatch.setattr(restore, "_find_model", lambda label, _: Order if label.endswith("order") else Customer)
     recipe, customer = load("A digest"), Customer.objects.create()
     orders = Order.objects.bulk_create(Order(customer=customer, status=status) for status in ("paid", "lost", "sent"))
