@@ -115,7 +115,8 @@ def _describe_suspension(fields: dict[str, Any], wait_seconds: float | None) -> 
     verb = "continues" if wait_seconds == 0 else "waits"
     text = f"{fields['state']:9} {fields['function']} ran for {_format_seconds(fields['duration'])} and {verb}"
     limit = f" for up to {_format_wait(wait_seconds)}" if wait_seconds else ""
-    return f"{text} at {fields['step']!r}{limit} [{fields['task_id']}]"
+    place = f" at {fields['step']!r}" if fields["step"] else " later"
+    return f"{text}{place}{limit} [{fields['task_id']}]"
 
 
 def _format_wait(seconds: float) -> str:

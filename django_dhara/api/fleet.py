@@ -59,7 +59,7 @@ def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCou
 
 @endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, is_repeatable=True)
 def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
-    """Pause a queue. Workers stop claiming its tasks, but tasks that are already running continue."""
+    """Pause a queue. Workers stop claiming its tasks, and durable tasks stop between steps."""
     return _set_paused(request, name, query, paused=True)
 
 

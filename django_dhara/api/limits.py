@@ -53,7 +53,7 @@ def reset_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> Li
 def pause_limit(
     request: HttpRequest, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
-    """Pause a limit, or one of its keys. Running tasks continue."""
+    """Pause a limit, or one of its keys. Durable tasks stop between steps."""
     return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
@@ -74,7 +74,7 @@ def try_breaker(request: HttpRequest, name: str, query: Query[LimitQuery]) -> Li
 def pause_function(
     request: HttpRequest, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
-    """Pause a function, by its dotted path. Running tasks continue.
+    """Pause a function, by its dotted path. Durable tasks stop between steps.
 
     `backend` defaults to the function's backend.
     """

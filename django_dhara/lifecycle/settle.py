@@ -107,6 +107,7 @@ held AS MATERIALIZED (
            ending.verb IN ('fail', 'time out', 'discard') AS failed,
            ending.verb = 'discard' OR (ending.verb IN ('fail', 'time out') AND ending.delay IS NOT NULL) AS is_counted,
            ending.verb IN ('fail', 'time out', 'discard', 'snooze') AND {IS_FLAGGED} AS is_woken,
+           ending.verb IN ('hold', 'snooze') AND ending.message IS NOT NULL AS has_line,
            CASE WHEN ending.verb = 'complete' THEN 'COMPLETED'
                 WHEN task.cancel_requested_at IS NOT NULL OR ending.verb = 'call off' THEN 'CANCELED'
                 WHEN ending.verb = 'discard' THEN 'DEAD'
@@ -119,8 +120,8 @@ held AS MATERIALIZED (
 settled AS (
     UPDATE dhara_task AS task
     SET state = CASE WHEN held.next <> 'PENDING' THEN held.next
-                     WHEN held.verb = 'hold' THEN 'HELD' ELSE {WAITING_STATE} END,
-        line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
+                     WHEN held.has_line THEN 'HELD' ELSE {WAITING_STATE} END,
+        line = CASE WHEN held.has_line THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
         reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END,
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
@@ -267,7 +268,8 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
         case HandedBack():
             delay = outcome.delay or None
         case _:
-            delay = outcome.delay
+            verb, delay, line = outcome.verb, outcome.delay, outcome.held_by
+            return ending.id, ending.lease, verb, ending.seconds, seconds_ago, delay, None, None, line, None, None
     error_columns = (error.class_path, error.message, error.traceback, error.fingerprint) if error else (None,) * 4
     return ending.id, ending.lease, outcome.verb, ending.seconds, seconds_ago, delay, None, *error_columns
 

@@ -12,6 +12,7 @@ claim.py          the SQL statement that claims limited tasks
 claim_planner.py  decides which limited tasks a worker claims next
 rate_tokens.py    `Rate.take()` and `throttle()`, for running functions
 token_waiter.py   reserves a token for a waiting function, and returns it if it is not used
+batch_tokens.py   takes the tokens for a batch of `each()`
 breakers.py       the state of a breaker's keys
 breaker_tasks.py  chooses the probes of open keys, and gives up on their tasks
 probe_now.py      ends the pause of open keys on request

@@ -52,3 +52,10 @@ def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:
     return all(key in actual_keys for key in expected_keys) and (
         not limits[0].fifo or actual_keys[0] == expected_keys[0]
     )
+
+
+def with_key(line: str, limits: Sequence[AnyLimit], key: str) -> str:
+    """Return the keys that `line` has for these limits, followed by one more key."""
+    found = {(split_key(each)[0], "\t" in each): each for each in reversed(split_line(line))}
+    own_keys = [found[limit.name, limit.per is not None] for limit in limits]
+    return "".join(f"{each}\n" for each in dict.fromkeys([*own_keys, key]))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @blocking()
 def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
-    """Override the maximum of a limit or a rate at run time. Running tasks are not affected.
+    """Override the maximum of a limit or a rate at run time. Running tasks continue.
 
     Args:
         limit: a named limit, or its name.
@@ -59,7 +59,7 @@ def pause(
     until: datetime | timedelta | float | None = None,
     backend: str = "default",
 ) -> bool:
-    """Pause a function, a limit or a key, so that the affected tasks do not start. Running tasks continue.
+    """Pause a function, a limit or a key, so that the affected tasks do not start. Durable tasks stop between steps.
 
     Args:
         what: a task (with or without limits), a named limit, or the name of a limit.

@@ -3,6 +3,9 @@
 Each worker writes the rules that its code declares to `dhara_limit`. If workers declare different rules for a limit,
 the newest rule applies to all of them, even if older workers restart. A rule applies only while a worker that declared
 it is alive, so rolling back a deployment restores the previous rule.
+
+A running function also declares each rate that it takes tokens from. That row lists no workers. It applies to the tasks
+that are held for the rate, until it expires.
 """
 
 from __future__ import annotations
@@ -77,7 +80,7 @@ FROM jsonb_to_recordset(%(limits)s::jsonb) AS given(name text, rule jsonb, funct
 ON CONFLICT (backend, name, rule) DO UPDATE
 SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKERS}) THEN known.since
                  ELSE excluded.since END,
-    workers = CASE WHEN known.workers @> excluded.workers THEN known.workers
+    workers = CASE WHEN known.workers @> excluded.workers AND excluded.workers <> '[]' THEN known.workers
                    ELSE excluded.workers || to_jsonb(ARRAY({_LIVE_WORKERS})) END,
     functions = coalesce(nullif(excluded.functions, '[]'), known.functions), kept_until = excluded.kept_until
 """
@@ -92,8 +95,9 @@ def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit],
 
 
 _NEWEST_RULES = f"""/* dhara:limits */
-SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVE_WORKERS}) AS is_live
-FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, since DESC, id DESC
+SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVE_WORKERS}) AS is_live,
+       workers = '[]' AND rule ->> 'seconds' IS NOT NULL AS is_taken
+FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, is_taken DESC, since DESC, id DESC
 """
 
 
@@ -102,15 +106,25 @@ def read_declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLi
 
     Each limit comes with its current rule. If no live worker declares the limit, its most recent rule is used instead.
     """
-    return {
-        name: DeclaredLimit(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
-        for name, rule, functions, is_live in execute(_NEWEST_RULES, {"backend": backend})
-    }
+    return {name: limit for name, limit, _ in _read_newest(execute, backend)}
 
 
-def current_rules(execute: Execute, backend: str) -> dict[str, Rule]:
-    """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
+def _read_newest(execute: Execute, backend: str) -> list[tuple[str, DeclaredLimit, bool]]:
+    """Return each name with its limit, and whether that is a rate that only running functions declare."""
+    return [
+        (name, DeclaredLimit(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live), is_taken)
+        for name, rule, functions, is_live, is_taken in execute(_NEWEST_RULES, {"backend": backend})
+    ]
+
+
+def current_rules(execute: Execute, backend: str, *rates: AnyLimit) -> dict[str, Rule]:
+    """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used.
+
+    Args:
+        rates: the rates that the caller takes tokens from. They count as rules of this process.
+    """
+    stored = _read_newest(execute, backend)
+    taken_rules = {name: limit.rule for name, limit, is_taken in stored if is_taken}
+    taken_rules |= {rate.name: make_rule(rate) for rate in rates}
     local_rules = {limit.name: make_rule(limit) for task in list(registry.limited.values()) for limit in task.limits}
-    return local_rules | {
-        name: limit.rule for name, limit in read_declared_limits(execute, backend).items() if limit.is_live
-    }
+    return taken_rules | local_rules | {name: limit.rule for name, limit, _ in stored if limit.is_live}

@@ -8,12 +8,15 @@ Only the most recently reserved token can go back into the bucket. If an earlier
 reservation would be due at the same time as the latest existing one, and the two calls together would exceed the rate.
 Any other unused token is kept as a spare. It either goes to the next waiter in this process, or is put back once all
 later tokens have been returned.
+
+A caller with a cost reserves several tokens as one. If they would not fit into the bucket, they are due when it is
+full, and later callers wait for the rest.
 """
 
 from __future__ import annotations
 
 import threading
-from math import inf
+from math import floor, inf
 from time import monotonic
 from typing import NamedTuple
 
@@ -37,7 +40,8 @@ BACK_OFF_SECONDS = 4.0
 class Token(NamedTuple):
     """A reserved token and when it is due.
 
-    `due` is Unix time on the database's clock. `due_here` is the same moment on this process's monotonic clock.
+    `due` is the Unix time, on the database's clock, at which the bucket has made up for it. `due_here` is when it may
+    be used, on this process's monotonic clock. They are the same moment, unless the cost exceeds the bucket's size.
     """
 
     due: float
@@ -45,6 +49,7 @@ class Token(NamedTuple):
     backend: str
     key: str
     per_second: float
+    cost: int
 
 
 #: Unused tokens that could not be returned to their buckets yet, earliest first.
@@ -55,15 +60,17 @@ _lock = threading.Lock()
 _LAST_DUE = "extract(epoch FROM known.counted_at)::float8 - known.tokens / %(per_second)s::float8"
 _RESERVE = f"""/* dhara:token */
 UPDATE dhara_limit_key AS known
-SET tokens = {TOKENS} - 1, counted_at = statement_timestamp(), stamp = gen_random_uuid(), kept_until = {KEPT_UNTIL}
-FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capacity) AS rate
-WHERE key = %(key)s AND backend = %(backend)s AND (1 - {TOKENS}) / per_second <= %(within)s::float8
-RETURNING greatest(-tokens / per_second, 0), {_LAST_DUE}
+SET tokens = {TOKENS} - cost, counted_at = statement_timestamp(), stamp = gen_random_uuid(),
+    kept_until = {KEPT_UNTIL} + make_interval(secs => least(greatest(cost - 1, 0) / per_second, 3e8))
+FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capacity, %(cost)s::float8 AS cost,
+             %(needed)s::float8 AS needed) AS rate
+WHERE key = %(key)s AND backend = %(backend)s AND (needed - {TOKENS}) / per_second <= %(within)s::float8
+RETURNING greatest((needed - cost - tokens) / per_second, 0), {_LAST_DUE}
 """
 #: Returning a token does not change the key's version (`stamp`). A concurrent claim then works with a token count that
 #: is too low, which is safe because it cannot exceed the rate.
 _RETURN_TOKEN = f"""/* dhara:return_token */
-UPDATE dhara_limit_key AS known SET tokens = known.tokens + 1
+UPDATE dhara_limit_key AS known SET tokens = known.tokens + %(cost)s
 WHERE key = %(key)s AND backend = %(backend)s AND abs({_LAST_DUE} - %(due)s::float8) * %(per_second)s::float8 < 0.5
 RETURNING 1
 """
@@ -72,8 +79,8 @@ RETURNING 1
 class Waiter:
     """The state of one call to `Rate.take()`."""
 
-    def __init__(self, backend: str, key: str) -> None:
-        self._backend, self.key = backend, key
+    def __init__(self, backend: str, key: str, cost: int = 1) -> None:
+        self._backend, self.key, self._cost = backend, key, cost
         self.token: Token | None = None
         self._factor = _random_factor()
 
@@ -84,19 +91,25 @@ class Waiter:
         """
         state = capacities[self.key]
         assert state.per_second is not None
+        needed = min(self._cost, floor(state.capacity or 1))
+        # The horizon applies to the first token, or callers with low costs would starve this one.
+        own_seconds = (needed - 1) / state.per_second
+        opens_in = max(state.opens_in, (needed - state.tokens) / state.per_second)
         horizon = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
         run_time_left = _seconds_left_in_run()
         max_wait = min(timeout, run_time_left)
-        within = min(horizon * self._factor, max_wait)
-        self.token = self._take_spare(max_wait) or self._reserve_next(execute, capacities, within)
+        within = min(horizon * self._factor + own_seconds, max_wait)
+        self.token = self._take_spare(max_wait) or reserve(
+            execute, capacities, self._backend, self.key, cost=self._cost, needed=needed, within=within
+        )
         if self.token:
             return max(self.token.due_here - monotonic(), 0.0)
-        if state.opens_in > timeout:
-            return state.opens_in
+        if opens_in > timeout:
+            return opens_in
         self._factor = _random_factor()
-        if state.opens_in > run_time_left:
+        if opens_in > run_time_left:
             # Sleep until the current run times out. If it has already timed out, sleep until a token is available.
-            return max(run_time_left or state.opens_in, PAUSE_SECONDS)
+            return max(run_time_left or opens_in, PAUSE_SECONDS)
         back_off = min(state.opens_in, BACK_OFF_SECONDS) * jitter.uniform(0.5, 1)
         return max(state.opens_in - horizon * self._factor, back_off, PAUSE_SECONDS)
 
@@ -119,23 +132,22 @@ class Waiter:
     def _take_spare(self, within: float) -> Token | None:
         with _lock:
             for token in filter(self._has_same_key, _spare_tokens):
-                if 0 < token.due_here - monotonic() <= within:
+                if token.cost == self._cost and 0 < token.due_here - monotonic() <= within:
                     _spare_tokens.remove(token)
                     return token
         return None
 
-    def _reserve_next(self, execute: Execute, capacities: Capacities, within: float) -> Token | None:
-        state = capacities[self.key]
-        capacities.create_missing(execute, [self.key])
-        parameters = {
-            "key": self.key,
-            "backend": self._backend,
-            "per_second": state.per_second,
-            "capacity": state.capacity,
-        }
-        for seconds, due in execute(_RESERVE, {**parameters, "within": within}):
-            return Token(due, monotonic() + seconds, self._backend, self.key, state.per_second or inf)
-        return None
+
+def reserve(
+    execute: Execute, capacities: Capacities, backend: str, key: str, *, cost: int, needed: int, within: float
+) -> Token | None:
+    """Subtract `cost` tokens, provided that the bucket will have `needed` tokens `within` this many seconds."""
+    state = capacities[key]
+    capacities.create_missing(execute, [key])
+    bucket = {"key": key, "backend": backend, "per_second": state.per_second, "capacity": state.capacity}
+    for seconds, due in execute(_RESERVE, {**bucket, "cost": cost, "needed": needed, "within": within}):
+        return Token(due, monotonic() + seconds, backend, key, state.per_second or inf, cost)
+    return None
 
 
 def _random_factor() -> float:

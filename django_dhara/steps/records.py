@@ -12,8 +12,10 @@ from django_dhara.errors import StepError
 from django_dhara.states import StepKind, StepState
 
 if TYPE_CHECKING:
+    from django_dhara.limits.batch_tokens import Grant
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Call
+    from django_dhara.tasks.limits import Rate
 
 #: The maximum number of steps of one task, and the maximum total size of their values. Each run loads them all.
 MAX_STEPS, MAX_BYTES = 10_000, 10_000_000
@@ -80,6 +82,9 @@ class CalledTask(NamedTuple):
 class StepStore(Protocol):
     """The steps of one task, as seen by one run. Each write raises LeaseLost if the run no longer owns the task."""
 
+    #: Whether the task's queue, function or one of its limits was paused at the latest write or `check_pause()`.
+    is_paused: bool
+
     def atomic(self) -> AbstractContextManager[object]:
         """Return a context manager in which the function's writes commit together with those of the store."""
 
@@ -109,6 +114,15 @@ class StepStore(Protocol):
 
     def reset_budgets(self) -> bool:
         """Set the task's counts of failed, lost and interrupted runs to zero. Return False if that was not possible."""
+
+    def check_pause(self) -> None:
+        """Update `is_paused` without a write."""
+
+    def take_tokens(self, rate: Rate, key: str, most: int, *, prepaid: int) -> Grant:
+        """Take a rate's tokens for at most this many rows, without waiting; see `limits/batch_tokens.py`."""
+
+    def return_tokens(self, key: str, count: int) -> None:
+        """Return the tokens that a batch has not used."""
 
 
 def check_name(name: object) -> str:

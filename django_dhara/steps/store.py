@@ -12,14 +12,19 @@ from django.db import connections, transaction
 from django_dhara.database import sql
 from django_dhara.database.transactions import is_test
 from django_dhara.errors import LeaseLost
+from django_dhara.lifecycle.claim import MUST_NOT_START
+from django_dhara.limits import batch_tokens
+from django_dhara.models import PAUSED
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls as called_tasks
 from django_dhara.steps.records import CalledTask, Record
+from django_dhara.tasks import registry
 from django_dhara.tasks.backends import Backend
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Call
+    from django_dhara.tasks.limits import Rate
 
 _SELECT = """/* dhara:step_read */
 SELECT kind, name, state, value, types, tasks, date_part('epoch', deadline - statement_timestamp()), coalesce(lease, 0)
@@ -27,18 +32,27 @@ FROM dhara_step WHERE task_id = %(task)s"""
 _LOAD = f"{_SELECT} AND NOT (kind = 'MESSAGE' AND state = 'SENT' AND lease IS NULL)"
 _READ = f"{_SELECT} AND kind = %(kind)s AND name = %(name)s"
 
+#: SQL for whether the queue, the function, a limit or a limit key of the row `task` is paused.
+_IS_PAUSED = f"""{MUST_NOT_START["is_paused"]}
+    OR EXISTS (SELECT FROM dhara_queue WHERE backend = %(backend)s AND name = task.queue AND paused_at IS NOT NULL)
+    OR EXISTS (SELECT FROM unnest(string_to_array(task.line, E'\\n')) AS key CROSS JOIN LATERAL (
+        SELECT FROM dhara_override WHERE backend = %(backend)s AND NOT is_function AND name = split_part(key, E'\\t', 1)
+        AND value IN ('', split_part(key, E'\\t', 2)) AND {PAUSED} OFFSET 0) AS pause)"""
+_CHECK_PAUSE = f"/* dhara:step_pause */ SELECT 1 FROM dhara_task AS task WHERE id = %(task)s AND ({_IS_PAUSED})"
+
 #: Every write selects from this CTE, which is empty unless the run still owns its task.
 #:
 #: The lock lasts until the commit. It is weak enough not to delay a renewal, a cancellation or a rescue, but claims
 #: skip the row. So the next run cannot start, and load the steps, while a step of this run is about to commit. If the
 #: worker freezes before it commits, the timeout ends its session, so that the task can be claimed again.
 _OWNED = """owned AS MATERIALIZED (
-    SELECT id, lease, CASE WHEN %(idle_timeout)s::text IS NOT NULL
-                           THEN set_config('idle_in_transaction_session_timeout', %(idle_timeout)s::text, true) END
+    SELECT id, lease, queue, function, line,
+           CASE WHEN %(idle_timeout)s::text IS NOT NULL
+                THEN set_config('idle_in_transaction_session_timeout', %(idle_timeout)s::text, true) END
     FROM dhara_task WHERE id = %(task)s AND lease = %(lease)s AND worker_id = %(worker)s AND state || '' = 'RUNNING'
     FOR KEY SHARE
 )"""
-_RESULT = "SELECT EXISTS (SELECT FROM owned), EXISTS (SELECT FROM changed)"
+_RESULT = f"SELECT EXISTS (SELECT FROM changed), {_IS_PAUSED} FROM owned AS task"
 _INSERT = f"""/* dhara:step_insert */
 WITH {_OWNED}, changed AS (
     INSERT INTO dhara_step (task_id, lease, kind, name, state, value, types, tasks, deadline, started_at, ended_at)
@@ -72,7 +86,9 @@ class DatabaseSteps:
     def __init__(self, backend: Backend, task: UUID, lease: int, worker: UUID) -> None:
         self._backend, self._task, self._database = backend, task, backend.settings.database
         self._execute = sql.on(self._database)
-        self._run = {"task": task, "lease": lease, "worker": worker}
+        self._run: dict[str, Any] = {"task": task, "lease": lease, "worker": worker}
+        self._run |= {"backend": backend.alias, "renames": registry.renames_as_json()}
+        self.is_paused = False
 
     def atomic(self) -> AbstractContextManager[object]:
         return transaction.atomic(using=self._database)
@@ -94,9 +110,9 @@ class DatabaseSteps:
     def _write(self, statement: str, record: Record, **parameters: Any) -> bool:
         parameters |= {"kind": record.kind.value, "name": record.name, "state": record.state.value}
         parameters |= {"value": record.value, "types": record.types, "idle_timeout": self._idle_timeout()}
-        [[is_owned, is_changed]] = self._execute(statement, self._run | parameters)
-        if not is_owned:
+        if not (rows := self._execute(statement, self._run | parameters)):
             raise LeaseLost(f"this run of task {self._task} has lost its lease; {record.name!r} was not stored")
+        [[is_changed, self.is_paused]] = rows
         return bool(is_changed)
 
     def _idle_timeout(self) -> str | None:
@@ -118,6 +134,15 @@ class DatabaseSteps:
 
     def reset_budgets(self) -> bool:
         return bool(self._execute(_RESET_BUDGETS, self._run))
+
+    def check_pause(self) -> None:
+        self.is_paused = bool(self._execute(_CHECK_PAUSE, self._run))
+
+    def take_tokens(self, rate: Rate, key: str, most: int, *, prepaid: int) -> batch_tokens.Grant:
+        return batch_tokens.take(self._execute, self._backend.alias, rate, key, most, prepaid=prepaid)
+
+    def return_tokens(self, key: str, count: int) -> None:
+        batch_tokens.give_back(self._execute, self._backend.alias, key, count)
 
 
 def _to_record(kind: str, name: str, state: str, *values: Any) -> Record:

@@ -139,19 +139,22 @@ class Rate(AnyLimit):
         self.seconds, self.burst = period, None if burst is None else check_number(burst, "burst")
 
     @blocking("atake")
-    def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
+    def take(
+        self, key: object = None, *, cost: int = 1, timeout: float | timedelta | None = None, backend: str = "default"
+    ) -> None:
         """Wait until this named rate has a token, and take it. Use this in a task that makes many API calls.
 
         If an exception interrupts the wait, the token is returned.
 
         Args:
             key: the `per` value to take a token for. Required if the rate has `per`.
+            cost: the number of tokens. If it exceeds the burst, the next call waits for the rest.
             timeout: seconds or a timedelta. If None, wait indefinitely.
 
         Raises:
             TimeoutError: no token will be available within `timeout`.
         """
-        with closing(self._token_delays(key, timeout, backend)) as delays:
+        with closing(self._token_delays(key, cost, timeout, backend)) as delays:
             for seconds in delays:
                 time.sleep(seconds)
 
@@ -159,11 +162,12 @@ class Rate(AnyLimit):
         self,
         key: object = None,
         *,
+        cost: int = 1,
         timeout: float | timedelta | None = None,  # noqa: ASYNC109
         backend: str = "default",
     ) -> None:
         """The asynchronous version of `take()`."""
-        delays = self._token_delays(key, timeout, backend)
+        delays = self._token_delays(key, cost, timeout, backend)
         try:
             while (seconds := await sync_to_async(lambda: next(delays, None))()) is not None:  # noqa: ASYNC110
                 await asyncio.sleep(seconds)
@@ -173,14 +177,14 @@ class Rate(AnyLimit):
             raise
 
     def _token_delays(
-        self, key: object, timeout: float | timedelta | None, backend: str
+        self, key: object, cost: int, timeout: float | timedelta | None, backend: str
     ) -> Generator[float, None, None]:
         from django_dhara.limits import rate_tokens
 
         seconds = None if timeout is None else to_seconds(timeout)
         if seconds is not None and isnan(seconds):
             raise ValueError(f"timeout must be a number of seconds, a timedelta or None, not {timeout!r}.")
-        return rate_tokens.waits(backend, self, self._make_key(key), seconds)
+        return rate_tokens.waits(backend, self, self._make_key(key), seconds, check_number(cost, "cost"))
 
 
 class Breaker(AnyLimit):
@@ -231,7 +235,7 @@ class Breaker(AnyLimit):
 
 def check_number(number: object, label: str = "a limit's maximum") -> int:
     if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
-        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 else ""
+        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 and label != "cost" else ""
         raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
     return number
 

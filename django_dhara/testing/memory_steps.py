@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from django_dhara.database.link_sql import COMPLETED, DEAD
 from django_dhara.errors import LeaseLost, StepError
+from django_dhara.limits.batch_tokens import Grant
 from django_dhara.states import FINAL, State, StepKind, StepState
 from django_dhara.steps.calls import result_or_failure
 from django_dhara.steps.explain import WAIT_KINDS
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.steps.messages import SendResult
     from django_dhara.tasks import Call
+    from django_dhara.tasks.limits import Rate
     from django_dhara.testing.backends import MemoryBackend
     from django_dhara.testing.memory import Entry
 
@@ -67,6 +69,8 @@ class StepTable(dict[tuple[StepKind, str], StoredStep]):
 
 class MemorySteps:
     """A `StepStore` that belongs to no task, as `make_context()` needs it. It cannot call other tasks."""
+
+    is_paused = False
 
     def __init__(self, steps: StepTable, database: str) -> None:
         self._steps, self._database = steps, database
@@ -124,6 +128,15 @@ class MemorySteps:
 
     def reset_budgets(self) -> bool:
         return True
+
+    def check_pause(self) -> None:
+        """Do nothing, because only a `DharaBackend` has pauses."""
+
+    def take_tokens(self, rate: Rate, key: str, most: int, *, prepaid: int) -> Grant:
+        return Grant(most)
+
+    def return_tokens(self, key: str, count: int) -> None:
+        """Do nothing, because rates never delay an in-memory task."""
 
 
 class EntrySteps(MemorySteps):

@@ -107,6 +107,40 @@ def test_a_returned_token_is_reused_without_exceeding_the_rate(wait):
     assert (wait()[1], reserved()) == (1, 2)
 
 
+def hours_until(rate, cost, stack):
+    waiter = stack.enter_context(closing(rate_tokens.waits("default", rate, rate.name, None, cost)))
+    return round(next(waiter, 0) / HOUR)
+
+
+def test_a_cost_waits_for_all_of_its_tokens_and_returns_them_if_it_is_interrupted():
+    rate = Rate(1, seconds=HOUR, burst=100, name="tokens")
+    rate.take(cost=70)
+    with pytest.raises(TimeoutError):
+        async_to_sync(rate.atake)(cost=31, timeout=HOUR / 2)
+    with ExitStack() as stack:
+        assert (hours_until(rate, 90, stack), reserved()) == (60, 60)
+    assert reserved() == -30
+
+
+def test_a_cost_above_the_burst_needs_a_full_bucket_and_the_next_call_waits_for_the_rest():
+    rate = Rate(1, seconds=HOUR, burst=10, name="tokens")
+    rate.take(cost=4)
+    with ExitStack() as stack:
+        assert hours_until(rate, 500, stack) == 4
+    LimitKey.objects.update(tokens=None)
+    rate.take(cost=500, timeout=0)
+    with pytest.raises(TimeoutError):
+        rate.take(timeout=490 * HOUR)
+    key = LimitKey.objects.get()
+    assert (reserved(), key.kept_until - key.counted_at > timedelta(hours=500)) == (490, True)
+
+
+@pytest.mark.parametrize("cost", [0, -1, 1.5, True, "1", None])
+def test_an_invalid_cost_is_refused(cost):
+    with pytest.raises(ValueError, match=f"^cost must be a whole number from 1 to 1,000,000,000, not {cost!r}.$"):
+        Rate(1, name="tokens").take(cost=cost)
+
+
 def test_only_a_few_tokens_are_reserved_ahead(wait):
     for _ in range(20):
         wait()

@@ -16,6 +16,7 @@ from django_dhara import (
     Call,
     Context,
     Limit,
+    Rate,
     Task,
     TaskResult,
     asend,
@@ -230,11 +231,17 @@ command("clearsessions", shedule="0 3 * * *")  # wrong
 command("clearsessions", takes_context=True)  # wrong
 
 
+def greet_all(users: list[User]) -> None: ...
+
+
 def steps(context: Context, users: QuerySet[User], greet: Callable[[User], None]) -> None:
     assert_type(context.step("label", lambda: label_text(7), atomic=True), str)
     assert_type(context.token("label"), str)
     assert_type(context.each("greet", users, greet, batch_size=10), int)
     context.each("greet", User.objects, lambda user: user.save())
+    assert_type(context.each("greet", users, greet_all, batches=True, rate=Rate(9, name="rows")), int)
+    context.each("greet", users, greet, batches=True)  # wrong
+    context.each("greet", users, greet, rate=100)  # wrong
     context.sleep("pause", timedelta(days=1))
     assert_type(context.receive("paid", timeout=60), Any)
     assert_type(context.receive("paid", returns=int), int)
@@ -255,6 +262,7 @@ def steps(context: Context, users: QuerySet[User], greet: Callable[[User], None]
 async def async_steps(context: Context, users: QuerySet[User], read: Callable[[], Awaitable[bytes]]) -> None:
     assert_type(await context.astep("read", read), bytes)
     assert_type(await context.aeach("save", users, lambda user: user.asave()), int)
+    assert_type(await context.aeach("greet", users, greet_all, atomic=True, batches=True), int)
     assert_type(await context.areceive("paid", returns=int), int)
     assert_type(await context.arun("fetch", fetch.bind("/")), bytes)
     assert_type(await context.arun("fetch", [fetch.bind("/")]), list[bytes])

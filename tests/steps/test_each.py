@@ -123,6 +123,42 @@ def test_a_row_that_a_join_repeats_is_visited_once(batch_size):
     assert [shelf.pk for shelf in seen] == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("model", KEYS)
+def test_a_batch_is_passed_as_a_list_and_repeated_if_it_fails(model, atomic):
+    def visit(batch):
+        sizes.append(len(batch))
+        if len(sizes) == 2:
+            raise ValueError
+        while batch:
+            batch.pop().delete()
+
+    for key in KEYS[model]:
+        model(pk=key).save(force_insert=True)
+    sizes = []
+    body = lambda context: context.each("all", model.objects, visit, atomic=atomic, batch_size=3, batches=True)  # noqa: E731
+    assert (finish(body), sizes, model.objects.count()) == (7, [3, 3, 3, 1], 0)
+
+
+def test_a_batch_is_never_empty_and_has_no_row_twice():
+    Book.objects.bulk_create(Book(shelf=shelf) for shelf in [Shelf.objects.create(code="a")] * 2)
+    shelves, seen = Shelf.objects.filter(books__reads=0), []
+    assert finish(lambda context: context.each("all", shelves, seen.append, batch_size=2, batches=True)) == 1
+    assert seen == [[Shelf.objects.get()]]
+
+
+def test_a_failed_batch_is_not_repeated_without_a_row_that_has_left_the_query():
+    def visit(batch):
+        Book.objects.filter(pk=batch[1].pk).update(reads=1)
+        raise ValueError
+
+    keys = books(3)
+    result = enqueue(lambda context: context.each("all", Book.objects.filter(reads=0), visit, batches=True))
+    work(), result.refresh()
+    [error] = result.errors
+    assert f"keys {keys[0]} to {keys[2]}.\nOne of those rows no longer matches" in error.traceback
+
+
 def test_the_step_ends_at_the_key_that_was_the_largest_when_it_began():
     books(3)
     assert finish(lambda context: context.each("all", Book.objects, lambda book: books(1), batch_size=1)) == 3

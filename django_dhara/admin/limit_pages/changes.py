@@ -187,7 +187,7 @@ class PauseForm(ChangeForm):
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
         log_message = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.pause(self.subject, reason, until):
-            return Outcome(_("Paused %s. Running tasks continue.") % name, log_message)
+            return Outcome(_("Paused %s. Running tasks continue to their end or their next step.") % name, log_message)
         return Outcome(_("%s was already paused. The reason and end time were updated.") % name, log_message)
 
 

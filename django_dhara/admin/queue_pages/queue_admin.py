@@ -248,7 +248,7 @@ class FormattedQueue:
             yield format_html(
                 _(
                     "This queue has been paused for {}, so workers are not claiming its tasks. Tasks that are already "
-                    "running continue, and new tasks can still be enqueued."
+                    "running continue to their end or their next step, and new tasks can still be enqueued."
                 ),
                 self.pause_summary,
             )

@@ -28,8 +28,8 @@ from django_dhara.tasks.shards import can_store
 
 class Command(flags.Command):
     help = (
-        "Pause queues, a function, a limit or a limit key, so that workers stop starting their tasks. Running tasks "
-        "continue. The pause survives restarts."
+        "Pause queues, a function, a limit or a limit key, so that workers stop starting their tasks. Durable tasks "
+        "stop between steps. The pause survives restarts."
     )
 
     change: Callable[..., bool] = staticmethod(tasks.pause)

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
-from itertools import pairwise
+from itertools import groupby, pairwise
 from operator import attrgetter, contains, ne
 from time import monotonic
 from types import AsyncGeneratorType, GeneratorType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zlib import crc32
 
 from django.core.exceptions import EmptyResultSet, ObjectDoesNotExist
@@ -27,6 +27,7 @@ from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError, add_n
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps.path import QUERY
 from django_dhara.steps.records import Record
+from django_dhara.tasks.limits import Rate
 
 if TYPE_CHECKING:
     from django_dhara.steps.running.steps import Steps
@@ -39,14 +40,23 @@ MAX_COUNTED = 5_000_000
 _ONE_PER_KEY = "Their annotations differ, but only one would be processed. Use a queryset of the related model."
 
 
-def each(
-    steps: Steps, name: str, rows: object, function: Callable[[Any], object], *, atomic: bool, batch_size: int
-) -> int:
-    """Call the function with each row, and return the number of rows."""
+class EachOptions(NamedTuple):
+    """See `Context.each`."""
+
+    atomic: bool
+    batch_size: int
+    batches: bool
+    rate: Rate | None
+    rate_key: object
+
+
+def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object], options: EachOptions) -> int:
+    """Call the function with each row or batch, and return the number of rows."""
     with steps.entered(StepKind.EACH, name) as record:
-        if type(batch_size) is not int or batch_size < 1:
+        if type(batch_size := options.batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
-        path, database = steps.failures.path, steps.settings.options.database if atomic else None
+        limit_key = _check_rate(name, options.rate, options.rate_key)
+        path, database = steps.failures.path, steps.settings.options.database if options.atomic else None
         position = json.loads(record.value or "{}") if record else {}
         is_compared = record and "query" in position and path.predates_correction(record)
         if record and is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
@@ -56,7 +66,19 @@ def each(
         if problem := path.check(f"continues {name!r}", name):
             raise StepError(problem)
         queryset = _check_queryset(name, rows, database)
-        return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, atomic).run(batch_size)
+        return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, options).run(limit_key)
+
+
+def _check_rate(name: str, rate: object, value: object) -> str:
+    """Return the rate's limit key, or an empty string if there is no rate."""
+    if rate is None and value is None:
+        return ""
+    if not isinstance(rate, Rate):
+        raise StepError(f'The rate of {name!r} must be a Rate such as Rate(1000, name="backfill"), not {rate!r}.')
+    try:
+        return rate._make_key(value)
+    except ValueError as error:
+        raise StepError(f"The rate or rate_key of {name!r} is not valid. {error}") from None
 
 
 def _check_queryset(name: str, rows: object, atomic_database: str | None) -> Any:
@@ -167,28 +189,38 @@ class _Pager:
     """Continues an `each` step from its stored position."""
 
     def __init__(
-        self, steps: Steps, record: Record, queryset: QuerySet[Any], function: Callable[[Any], object], is_atomic: bool
+        self,
+        steps: Steps,
+        record: Record,
+        queryset: QuerySet[Any],
+        function: Callable[[Any], object],
+        options: EachOptions,
     ) -> None:
         self._steps, self._record, self._queryset = steps, record, queryset
-        self._function, self._is_atomic = function, is_atomic
+        self._function, self._options, self._is_atomic = function, options, options.atomic
         self._position: dict[str, Any] = json.loads(record.value or "{}")
         #: The key of the last row of the current page that has been processed, and the number of such rows.
         self._last_key: Any = None
         self._count = 0
-        #: The key of the row for which the function has raised an exception.
-        self._failed_key: Any = None
+        #: The keys of the rows for which the function has raised an exception.
+        self._failed_keys: list[Any] = []
 
-    def run(self, batch_size: int) -> int:
-        size = batch_size
+    def run(self, limit_key: str) -> int:
+        size = batch_size = self._options.batch_size
+        rate = self._options.rate if self._position["last"] else None
         while self._record.state is StepState.OPEN:
             self._steps.stop_if_needed()
+            size = self._steps.pacing.take(rate, limit_key, size) if rate else size
             self._steps.check_unchanged(StepKind.EACH, self._record.name)
             page = partial(self._process_page, size)
             record = self._steps.atomically(self._record.name, page) if self._is_atomic else page()
             self._record, self._position = record, json.loads(record.value or "{}")
             self._steps.run.report_progress(compact({name: self._position[name] for name in ("done", "of")}))
             self._steps.committed(record)
-            size = min(2 * self._count + 1, batch_size)  # a slow function would leave most of a full page unused
+            if rate and self._count < size:
+                self._steps.store.return_tokens(limit_key, size - self._count)
+            # A slow function would leave most of a full page unused.
+            size = batch_size if self._options.batches else min(2 * self._count + 1, batch_size)
         return int(self._position["done"])
 
     def _process_page(self, size: int) -> Record:
@@ -198,10 +230,12 @@ class _Pager:
         except BaseException as error:
             if self._count and not self._is_atomic:
                 self._store_position_after(error)
-            if self._failed_key is not None and not self._is_atomic:
+            if self._failed_keys and not self._is_atomic:
                 self._end_retries_if_skipped(error)
             raise
-        return self._store_position(is_done=is_complete and len(rows) < size)
+        # If a rate is slow, it could take long before an empty page shows that the step is done.
+        is_last = self._options.rate and self._count and self._last_key_as_text() == self._position["last"]
+        return self._store_position(is_done=is_complete and (len(rows) < size or bool(is_last)))
 
     def _load_page(self, size: int) -> list[Model]:
         model, position = self._queryset.model, self._position
@@ -227,36 +261,45 @@ class _Pager:
 
     def _process_rows(self, rows: list[Model]) -> bool:
         """Call the function with the rows. Return False if the page was cut short."""
-        steps, function = self._steps, self._function
-        end_at = monotonic() + min(PAGE_SECONDS, steps.seconds_left)
-        for row in rows:
-            key = row.pk  # the function may delete the row, which clears its key
-            if self._count and key == self._last_key:
-                continue  # a filter across a relation can return a row more than once
-            if self._count and (monotonic() > end_at or steps.should_stop):
+        steps, end_at = self._steps, monotonic() + min(PAGE_SECONDS, self._steps.seconds_left)
+        # A filter across a relation can return a row more than once. Deleting a row clears its key.
+        rows_by_key = {key: next(equal_rows) for key, equal_rows in groupby(rows, attrgetter("pk"))}
+        if self._options.batches and rows:
+            self._call(list(rows_by_key.values()), list(rows_by_key))
+            return True
+        for key, row in rows_by_key.items():
+            if self._count and (monotonic() > end_at or steps.should_stop or steps.pacing.passed_pause):
                 return False
-            steps.row = self._record.name, key
-            try:
-                value = steps.call_function(self._record.name, function, row)
-            except StepError:
-                raise
-            except (Exception, SystemExit) as error:
-                self._failed_key = None if isinstance(error, Snooze | SoftTimeout | ObjectDoesNotExist) else key
-                add_note(error, f"{self._record.name!r} was processing the row with the primary key {key!r}.")
-                raise
-            if value is not None and iscoroutine(value):
-                value.close()
-                remedy = "Use `await context.aeach(...)`, without atomic=True, and await every coroutine."
-                raise StepError(f"The function of {self._record.name!r} is async, or returns a coroutine. {remedy}")
-            if isinstance(value, GeneratorType | AsyncGeneratorType | map | filter):
-                raise StepError(f"The function of {self._record.name!r} returns a generator, which nothing would run.")
-            self._last_key, self._count = key, self._count + 1
+            self._call(row, [key])
         return True
+
+    def _call(self, argument: object, keys: list[Any]) -> None:
+        name = self._record.name
+        self._steps.row = name, keys[0]
+        try:
+            value = self._steps.call_function(name, self._function, argument)
+        except StepError:
+            raise
+        except (Exception, SystemExit) as error:
+            self._failed_keys = [] if isinstance(error, Snooze | SoftTimeout | ObjectDoesNotExist) else keys
+            rows = f"the rows with the primary keys {keys[0]!r} to" if keys[1:] else "the row with the primary key"
+            add_note(error, f"{name!r} was processing {rows} {keys[-1]!r}.")
+            raise
+        if value is not None and iscoroutine(value):
+            value.close()
+            remedy = "Use `await context.aeach(...)`, without atomic=True, and await every coroutine."
+            raise StepError(f"The function of {name!r} is async, or returns a coroutine. {remedy}")
+        if isinstance(value, GeneratorType | AsyncGeneratorType | map | filter):
+            raise StepError(f"The function of {name!r} returns a generator, which nothing would run.")
+        self._last_key, self._count = keys[-1], self._count + len(keys)
+
+    def _last_key_as_text(self) -> list[str]:
+        return _key_as_text(self._queryset.model, self._last_key)
 
     def _store_position(self, *, is_done: bool) -> Record:
         position = self._position | {"done": self._position["done"] + self._count}
         if self._count:
-            position["after"] = _key_as_text(self._queryset.model, self._last_key)
+            position["after"] = self._last_key_as_text()
         if is_done:
             position["of"] = position["done"]
         record = replace(self._record, state=StepState.DONE if is_done else StepState.OPEN, value=compact(position))
@@ -264,10 +307,12 @@ class _Pager:
         return record
 
     def _end_retries_if_skipped(self, error: BaseException) -> None:
-        """If the row that has failed has left the query, a retry would complete the step without it."""
+        """If a row that has failed has left the query, a retry would complete the step without it."""
+        matching_rows = _without_lock(self._queryset).filter(pk__in=self._failed_keys).values_list("pk")
         try:
-            if not (self._steps.run.canceled or _without_lock(self._queryset).filter(pk=self._failed_key).exists()):
-                add_note(error, "That row no longer matches the query, so a retry from this step would skip it.")
+            if not self._steps.run.canceled and len(set(matching_rows)) < len(self._failed_keys):
+                subject = "One of those rows" if self._options.batches else "That row"
+                add_note(error, f"{subject} no longer matches the query, so a retry from this step would skip it.")
                 self._steps.failures.make_final(self._record.name, error)
         except (Error, LeaseLost) as store_error:
             add_note(error, f"A retry will skip that row if it no longer matches the query: {store_error}")

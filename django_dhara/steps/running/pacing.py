@@ -1,0 +1,83 @@
+"""Makes a run wait for a rate between its transactions, or ends the run if that wait would be long.
+
+The rate's key is then added to the task's limit keys, so the task is HELD until the rate has a token. It sees a resume
+or a new maximum as soon as any other held task does, and the admin explains its wait in the same way.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from time import sleep
+from typing import TYPE_CHECKING, NoReturn
+
+from django_dhara.errors import Suspended
+from django_dhara.limits import keys, rate_tokens
+
+if TYPE_CHECKING:
+    from django_dhara.steps.running.steps import Steps
+    from django_dhara.tasks.limits import Rate
+
+#: A longer wait ends the run.
+MAX_WAIT_SECONDS = 5.0
+#: A rate of another backend cannot hold a task, so the task checks this often whether its pause has ended.
+RECHECK_SECONDS = 10.0
+
+
+class Pacing:
+    """The waits of one run for rates."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        #: The task's new limit keys, if the run has ended to wait for a rate.
+        self.held_by: str | None = None
+        #: The backend, rate and key of a pause that the run has passed in a transaction, and has yet to wait for.
+        self.passed_pause: tuple[str, Rate, str] | None = None
+        #: The keys of which the claim has taken a token that no row has used yet.
+        self._prepaid = set(keys.split_line(steps.run.claim.line or ""))
+
+    def take(self, rate: Rate, key: str, most: int) -> int:
+        """Wait until the rate allows some rows, and return their number."""
+        steps = self._steps
+        while True:
+            rows, seconds = steps.store.take_tokens(rate, key, most, prepaid=int(key in self._prepaid))
+            if rows:
+                self._prepaid.discard(key)
+                return rows
+            if steps.may_pause and seconds > min(MAX_WAIT_SECONDS, steps.seconds_left):
+                self._hold(rate, key)
+            self._sleep(seconds)
+            steps.store.check_pause()
+            steps.stop_if_needed()
+
+    def meet_pause(self, alias: str, rate: Rate, key: str) -> bool:
+        """Deal with a paused rate inside a transaction. Usually this ends the run, which rolls the transaction back.
+
+        Return True if the run cannot restart, and so goes on. Return False if it can neither go on nor wait.
+        """
+        steps = self._steps
+        if not steps.may_pause:
+            self.passed_pause = alias, rate, key
+            return True
+        if alias == steps.settings.alias:
+            self._hold(rate, key)
+        if steps.active or steps.settings.is_atomic:  # otherwise, each check would repeat the function's work
+            raise steps.decision.refuse(Suspended(RECHECK_SECONDS, steps.active or ""))
+        return False
+
+    def wait_for_passed_pause(self) -> None:
+        while self.passed_pause and rate_tokens.is_paused(*self.passed_pause):
+            self._sleep(inf)
+        self.passed_pause = None
+
+    def _sleep(self, seconds: float) -> None:
+        sleep(min(seconds, rate_tokens.POLL_SECONDS))
+        self._steps.run.raise_if_due()
+        self._steps.stop_if_canceled()
+
+    def _hold(self, rate: Rate, key: str) -> NoReturn:
+        steps = self._steps
+        steps.decision.raise_if_decided()
+        rate_tokens.declare(steps.settings.alias, rate)  # claims must know it, and its row may have been pruned
+        limits = getattr(steps.settings.task, "limits", None) or ()
+        self.held_by = keys.with_key(steps.run.claim.line or "", limits, key)
+        raise steps.decision.refuse(Suspended(0.0, steps.active or ""))
