@@ -240,7 +240,7 @@ def steps(context: Context, users: QuerySet[User], greet: Callable[[User], None]
     assert_type(context.each("greet", users, greet, batch_size=10), int)
     context.each("greet", User.objects, lambda user: user.save())
     assert_type(context.each("greet", users, greet_all, batches=True, rate=Rate(9, name="rows")), int)
-    context.each("greet", users, greet, batches=True)  # wrong
+    context.each("greet", users, greet, batches=True)  # wrong, with stubs
     context.each("greet", users, greet, rate=100)  # wrong
     context.sleep("pause", timedelta(days=1))
     assert_type(context.receive("paid", timeout=60), Any)

@@ -13,6 +13,7 @@ from django_dhara import Limit, Rate, limits, pause, resume, task
 from django_dhara.limits import rate_tokens
 from django_dhara.models import Limit as LimitRow
 from django_dhara.models import LimitKey, Override
+from django_dhara.run.state import Run
 from django_dhara.steps.running import pacing
 from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import make_context, run_all
@@ -33,6 +34,7 @@ from tests.support.durable_runs import (
     settle,
     work,
 )
+from tests.support.shards import shard_schemas, shards  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("db")
 
@@ -45,7 +47,7 @@ def limited(context, key):
     return _bodies[key](context)
 
 
-@task(takes_context=True, aliases=["tests.steps.old_name"])
+@task(takes_context=True, aliases=["tests.steps.name_before_pause"])
 def renamed(context, key):
     return _bodies[key](context)
 
@@ -85,7 +87,7 @@ def two_steps(action):
 
 def pause_old_name(key):
     Override.objects.create(
-        backend="default", is_function=True, name="tests.steps.old_name", paused_at="2020-01-01T00:00Z"
+        backend="default", is_function=True, name="tests.steps.name_before_pause", paused_at="2020-01-01T00:00Z"
     )
 
 
@@ -305,6 +307,19 @@ def test_a_pause_ends_a_wait_that_has_begun_in_a_transaction(monkeypatch):
     assert sleeps == [rate_tokens.POLL_SECONDS] * 3
 
 
+def test_outside_a_transaction_take_waits_until_just_before_the_timeout(monkeypatch):
+    def sleep(seconds):
+        note("slept")()
+        assert len(notes()) == 1
+        monkeypatch.setattr(Run, "seconds", DAY - 1)
+
+    monkeypatch.setattr(limit_options, "time", SimpleNamespace(sleep=sleep))
+    limits.pause(rate := a_rate())
+    result = enqueue(lambda context: context.step("take", rate.take), timeout=DAY)
+    work()
+    assert (row(result).state, row(result).failures, notes()) == ("HELD", 0, ["slept"])
+
+
 def test_a_timeout_is_raised_at_once_in_a_transaction():
     limits.pause(rate := a_rate())
     assert "TimeoutError" in finish(takes_in_transaction(rate, timeout=DAY), max_attempts=2)
@@ -342,3 +357,18 @@ def test_a_task_of_another_backend_is_paced_by_the_rate_of_that_backend(settings
     result = enqueue(paced(rate, []), backend="other")
     run_all(backend="other")
     assert "is paused" in result.waits_for()
+
+
+@pytest.mark.thorough
+@pytest.mark.usefixtures("shards")
+def test_a_task_of_a_shard_is_held_by_the_rate_of_its_shard():
+    def body(context):
+        return context.each("all", Book.objects.using("db_eu"), seen.append, atomic=True, rate=rate)
+
+    Book.objects.using("db_eu").create()
+    limits.pause(rate := a_rate())
+    result, seen = enqueue(body, backend="eu"), []
+    run_all()
+    assert (seen, "is paused" in result.waits_for()) == ([], True)
+    limits.resume(rate, backend="eu"), run_all()
+    assert outcome(result) == 1

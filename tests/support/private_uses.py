@@ -28,7 +28,7 @@ OWN_NAMES = """
     _enqueue_batch _error_message _get_current_object _has_conditions _is_lenient _is_routed _library _lock_class
     _native _native_options _options_without _read_capacities _records _run _scan_from _source _steps_to_run _task
     _task_stack _test _tests _text _wait_seconds
-    _bound_in _group _named _rules _scope _values _warnings _with_layout dhara_is_command=
+    _bound_in _group _make_key _named _rules _scope _values _warnings _with_layout dhara_is_command=
     __getattr__= __signature__= _app= _source= cancel_coroutine= celery_keywords= on_add= on_connect= row_task= run=
     __class__= __wrapped__= celery_remedy= dhara_expected_errors= model_admin= shared_task=
     is_in_step= on_change= throttle=

@@ -101,20 +101,20 @@ async def aclean_up(context, function):
 
 
 class Rows(QuerySet):
-    """Three rows that need no database. They can be filtered as `each()` does it, by `pk__gt` and `pk__lte`."""
+    """Three rows that need no database. `each()` may filter them by `pk__gt`, `pk__lte` or `pk__in`."""
 
     def _fetch_all(self):
         query, keys = self.query, [1, 2, 3]
         for lookup in query.where.children:
-            keys = [key for key in keys if (key > lookup.rhs) == isinstance(lookup, GreaterThan)]
+            if lookup.lookup_name == "in":
+                keys = list(lookup.rhs)  # no row ever leaves the query
+            else:
+                keys = [key for key in keys if (key > lookup.rhs) == isinstance(lookup, GreaterThan)]
         keys.sort(reverse=not query.standard_ordering)
         self._result_cache = [Book(pk=key) for key in keys[query.low_mark : query.high_mark]]
 
     def count(self):
         return len(self)
-
-    def exists(self):
-        return True  # no row ever leaves the query
 
 
 @task(max_attempts=1)

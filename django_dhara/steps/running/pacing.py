@@ -50,7 +50,7 @@ class Pacing:
             steps.stop_if_needed()
 
     def meet_pause(self, alias: str, rate: Rate, key: str) -> bool:
-        """Deal with a paused rate inside a transaction. Usually this ends the run, which rolls the transaction back.
+        """Deal with a paused rate for which `take()` cannot wait. Usually this ends the run, and its transaction.
 
         Return True if the run cannot restart, and so goes on. Return False if it can neither go on nor wait.
         """
