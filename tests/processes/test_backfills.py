@@ -13,6 +13,8 @@ from tests.support.polling import TIMEOUT, until
 
 pytestmark = pytest.mark.thorough
 
+#: With this timeout, only a pause ends a run.
+DAY = 86_400
 CHILDREN = ("--processes", "1")
 PLACES = pytest.mark.parametrize("place", ["thread", "child", "coroutine"])
 
@@ -49,7 +51,7 @@ def check_pause(database, result, go, begin, end):
 @pytest.mark.parametrize("kind", ["queue", "function", "limit", "key", "rate"])
 def test_a_pause_stops_a_backfill_after_its_batch(crew, database, keys, tmp_path, kind, place):
     function = backfills.in_async_batches if place == "coroutine" else backfills.in_batches
-    result = function.enqueue("a", keys[15], str(go := tmp_path / "go"))
+    result = function.using(timeout=DAY).enqueue("a", keys[15], str(go := tmp_path / "go"))
     worker = crew.start(*CHILDREN if place == "child" else ())
     assert check_pause(database, result, go, *pauses_of(function)[kind]) == 20
     assert "Traceback" not in worker.log
@@ -58,7 +60,7 @@ def test_a_pause_stops_a_backfill_after_its_batch(crew, database, keys, tmp_path
 @PLACES
 def test_take_gives_up_the_locks_of_a_batch_if_its_rate_is_paused(crew, database, keys, tmp_path, place):
     function = backfills.taking_tokens_async if place == "coroutine" else backfills.taking_tokens
-    result = function.enqueue(keys[15], str(go := tmp_path / "go"))
+    result = function.using(timeout=DAY).enqueue(keys[15], str(go := tmp_path / "go"))
     worker = crew.start(*CHILDREN if place == "child" else ())
     assert check_pause(database, result, go, *pauses_of(function)["rate"]) <= 15
     assert "Traceback" not in worker.log
