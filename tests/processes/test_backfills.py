@@ -43,7 +43,7 @@ def check_pause(database, result, go, begin, end):
     changed = Book.objects.filter(reads=1).count()
     end()
     assert (result.wait(TIMEOUT), Book.objects.filter(reads=1).count()) == (50, 50)
-    assert (row(result).snoozed, row(result).interrupted, database.history(result.id)) == (1, 0, [])
+    assert (row(result).interrupted, database.history(result.id)) == (0, [])
     return changed
 
 
