@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
+from uuid import UUID
 
+from django_dhara.database.sql import Execute
 from django_dhara.encoding import notes
 from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.notes import Note
 from django_dhara.encoding.restore import restore
+from django_dhara.encoding.stored_options import LEFT_OUT, with_option_sql
 from django_dhara.errors import InstanceMissing
 
 
@@ -44,3 +47,13 @@ def restore_existing(values: Sequence[Value], annotation: Annotation) -> list[An
             return []
     middle = len(values) // 2
     return restore_existing(values[:middle], annotation) + restore_existing(values[middle:], annotation)
+
+
+_RECORD_LEFT_OUT = f"""/* dhara:left_out */
+UPDATE dhara_task SET metadata = {with_option_sql("metadata", LEFT_OUT, "%(number)s::int")}
+WHERE id = %(id)s AND lease = %(lease)s AND state = 'RUNNING'"""
+
+
+def record_left_out(execute: Execute, task: UUID, lease: int, number: int) -> None:
+    """Store how many values are missing, so that a later run can tell whether its list is the same."""
+    execute(_RECORD_LEFT_OUT, {"id": task, "lease": lease, "number": number})

@@ -26,7 +26,7 @@ from django_dhara.limits.claim import ClaimOutcome, claim_limited
 from django_dhara.limits.fairness import SLICE, RoundRobin
 from django_dhara.limits.fifo import FifoPositions
 from django_dhara.limits.holders import LastScan
-from django_dhara.limits.keys import Lane, split_key, split_line
+from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
 
@@ -325,13 +325,15 @@ def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str
     """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
 
     If a key with a `per` value is at capacity, only the lines with that key are blocked. A key without a `per` value is
-    shared by all lines, so it blocks the whole rotation.
+    shared by all lines, so it blocks the whole rotation, unless it is a rate for which only some tasks were held.
     """
+    limits = getattr(registry.known(rotation.lane.function), "limits", ())
+    shared_keys = {limit.name for limit in limits if limit.per is None}
     if capacities.pause:
         rotation.block_lane("", capacities.pause.seconds)
     for line in lines:
         full_keys = capacities.full_keys(line)
-        if shared_key := next((key for key in full_keys if not split_key(key)[1]), None):
+        if shared_key := next((key for key in full_keys if key in shared_keys), None):
             rotation.block_lane(shared_key, capacities[shared_key].opens_in)
         if full_keys and not shared_key:
             rotation.block_line(line, full_keys[0], capacities[full_keys[0]].opens_in)

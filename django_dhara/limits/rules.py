@@ -97,7 +97,8 @@ def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit],
 _NEWEST_RULES = f"""/* dhara:limits */
 SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVE_WORKERS}) AS is_live,
        workers = '[]' AND rule ->> 'seconds' IS NOT NULL AS is_taken
-FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, is_taken DESC, since DESC, id DESC
+FROM dhara_limit AS known WHERE backend = %(backend)s
+ORDER BY name, is_live DESC, is_taken DESC, CASE WHEN workers = '[]' THEN kept_until END DESC, since DESC, id DESC
 """
 
 

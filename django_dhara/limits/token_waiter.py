@@ -89,6 +89,8 @@ class Waiter:
 
         A result greater than `timeout` means that no token will be available within that many seconds.
         """
+        if not self._cost:
+            return 0.0
         state = capacities[self.key]
         assert state.per_second is not None
         needed = min(self._cost, floor(state.capacity or 1))

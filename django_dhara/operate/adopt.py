@@ -12,7 +12,17 @@ from django.db.models import Count, DurationField, ExpressionWrapper, F, QuerySe
 from django.db.models.functions import Coalesce, Now
 
 from django_dhara.database import environment, origin, sql
-from django_dhara.models import AlertMessage, AlertState, BulkChange, Environment, Origin, Schedule, Task, Worker
+from django_dhara.models import (
+    AlertMessage,
+    AlertState,
+    BulkChange,
+    CollectedCall,
+    Environment,
+    Origin,
+    Schedule,
+    Task,
+    Worker,
+)
 from django_dhara.states import FINAL, State
 
 #: How often to look for a new heartbeat.
@@ -28,20 +38,21 @@ class Contents(NamedTuple):
     name: str | None
     #: The functions with unfinished tasks and the numbers of those tasks, the largest first.
     tasks: list[tuple[str, int]]
-    #: The same for the schedules that are not paused.
+    #: The same for the schedules that are not paused, and for the calls of `collect()`.
     schedules: list[tuple[str, int]]
+    collected: list[tuple[str, int]]
     #: The number of workers with a recent heartbeat.
     workers: int
     is_copy: bool
 
 
 def read_contents(database: str) -> Contents:
-    tasks, schedules = (
+    tasks, schedules, collected = (
         list(rows.values_list("function").annotate(count=Count("*")).order_by("-count", "function"))
-        for rows in (_unfinished_tasks(database), _active_schedules(database))
+        for rows in (_unfinished_tasks(database), _active_schedules(database), CollectedCall.objects.using(database))
     )
     execute, workers = sql.on(database), _recent_workers(database).count()
-    return Contents(environment.read_name(execute), tasks, schedules, workers, origin.is_copy(execute))
+    return Contents(environment.read_name(execute), tasks, schedules, collected, workers, origin.is_copy(execute))
 
 
 def find_live_worker(database: str, on_wait: Callable[[], None]) -> str | None:
@@ -75,6 +86,7 @@ def adopt(database: str, name: str, *, is_copy: bool, cancel_tasks: bool, pause_
             _forget_original(database)
         if cancel_tasks:
             canceled = _cancel_everything(database)
+            CollectedCall.objects.using(database).all().delete()
         if pause_schedules:
             paused = _active_schedules(database).update(paused_at=Now(), revision=F("revision") + 1)
     return canceled, paused

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django_dhara.collected.values import restore_existing, split_list
+from django_dhara.compat import task_backends
 from django_dhara.encoding import calls, stored_options
 from django_dhara.encoding.annotations import annotations_of
 from django_dhara.errors import Cancel, Discard, InstanceMissing
@@ -25,28 +28,30 @@ def restore_arguments(run: Run) -> None:
     """
     if run.typed_inputs:
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
-    claim = run.claim
-    may_continue = bool(claim.lease > 1 and run.task and run.task.takes_context)
-    collected = stored_options.collected_argument(claim.metadata)
+    may_continue = bool(run.claim.lease > 1 and run.task and run.task.takes_context)
+    name = stored_options.collected_argument(run.claim.metadata)
     try:
-        # Steps and checkpoints may refer to positions in a collected list, so it must not shrink between runs.
-        if collected in run.kwargs and not (may_continue and (claim.has_steps or claim.checkpoint)):
-            _restore_collected(run, collected)
-        else:
-            run.args, run.kwargs = calls.restore_call(run.task, run.args, run.kwargs, run.types, load=True)
+        values = {name: _restore_collected(run, name)} if name in run.kwargs else {}
+        others = {key: value for key, value in run.kwargs.items() if key not in values}
+        args, kwargs = calls.restore_call(run.task, run.args, others, run.types, load=True)
     except InstanceMissing as error:
         raise Discard(f"An argument of this task is unavailable. {error}{_DELETED_BY_STEP * may_continue}") from None
-    run.types = None
+    run.args, run.kwargs, run.types = args, run.kwargs | kwargs | values, None
 
 
-def _restore_collected(run: Run, name: str) -> None:
+def _restore_collected(run: Run, name: str) -> list[Any]:
     """A deleted instance only takes its own value out of the list."""
-    others = {key: value for key, value in run.kwargs.items() if key != name}
-    args, kwargs = calls.restore_call(run.task, run.args, others, run.types, load=True)
-    values = split_list(run.kwargs[name], run.types and run.types.kwargs.get(name))
+    claim, values = run.claim, split_list(run.kwargs[name], run.types and run.types.kwargs.get(name))
     existing = restore_existing(values, annotations_of(run.task)[name])
-    if values and not existing:
+    if not (missing := len(values) - len(existing)):
+        return existing
+    is_shorter = missing > (stored_options.read(claim.metadata, stored_options.LEFT_OUT) or 0)
+    if is_shorter and (claim.has_steps or claim.checkpoint):  # they may refer to positions in the list
+        raise InstanceMissing("The row of a collected value was deleted after the task had stored its progress.")
+    if not existing:
         raise Cancel("All collected values refer to deleted rows.")
-    if missing := len(values) - len(existing):
-        warn(WarningKind.VALUES_DELETED, f"Left out {missing} of {len(values)} values, whose rows were deleted.", run)
-    run.args, run.kwargs = args, run.kwargs | kwargs | {name: existing}
+    if is_shorter and run.task and run.task.takes_context:
+        backend: Any = task_backends[run.alias]
+        backend.record_left_out(*run.key, missing)
+    warn(WarningKind.VALUES_DELETED, f"Left out {missing} of {len(values)} values, whose rows were deleted.", run)
+    return existing

@@ -56,7 +56,7 @@ REMEDIES: dict[Kind, str] = {
     "function": "If the function was renamed or moved, add its old path to @task(aliases=[...]). Otherwise keep it "
     "until its tasks have run, or cancel them, and pause or remove its schedules. Pause those that are declared in the "
     "old code, which would add them again. If it belongs to another codebase, add it to the backend's option "
-    "UNCHECKED_FUNCTIONS.",
+    "UNCHECKED_FUNCTIONS. A collected call can be canceled once it has become a task.",
     "signature": f"Add new parameters at the end, with a default, and keep old ones {_UNTIL}",
     "type": "Give new fields a default, and list fields that are no longer needed in dhara_dropped_fields. Keep old "
     f"classes, fields, types and the values of enum members {_UNTIL}",
@@ -123,7 +123,7 @@ _SCHEDULES = _Source(
     "name = ANY (%(names)s::text[])",
 )  # fmt: skip
 #: A deleted row only takes its value out of a collected list.
-_COLLECTED = _Source("dhara_collected", "collected call", "id::text", "hashint8(id)", "true", "false")
+_COLLECTED = _Source("dhara_collected", "collected call", "''::text", "hashint8(id)", "true", "false")
 _HAS_TABLE = "/* dhara:compare_tables */ SELECT to_regclass(%(table)s) IS NOT NULL"
 
 

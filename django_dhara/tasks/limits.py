@@ -184,7 +184,9 @@ class Rate(AnyLimit):
         seconds = None if timeout is None else to_seconds(timeout)
         if seconds is not None and isnan(seconds):
             raise ValueError(f"timeout must be a number of seconds, a timedelta or None, not {timeout!r}.")
-        return rate_tokens.waits(backend, self, self._make_key(key), seconds, check_number(cost, "cost"))
+        if type(cost) is not int or not 0 <= cost <= MAX_NUMBER:
+            raise ValueError(f"cost must be a whole number from 0 to {MAX_NUMBER:,}, not {cost!r}.")
+        return rate_tokens.waits(backend, self, self._make_key(key), seconds, cost)
 
 
 class Breaker(AnyLimit):
@@ -235,7 +237,7 @@ class Breaker(AnyLimit):
 
 def check_number(number: object, label: str = "a limit's maximum") -> int:
     if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
-        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 and label != "cost" else ""
+        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 else ""
         raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
     return number
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
 from copy import copy
@@ -30,13 +30,11 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_dhara.backend import DharaBackend, QueueBackend
-from django_dhara.collected.store import start_batches
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
-from django_dhara.database import sql
 from django_dhara.database.transactions import check_enqueue
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import OWN_KEYS
-from django_dhara.encoding.stored_options import GROUP, group, with_options
+from django_dhara.encoding.stored_options import GROUP, LEFT_OUT, group, with_options
 from django_dhara.enqueue import duplicates
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import build_row
@@ -48,7 +46,6 @@ from django_dhara.humanize import format_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.current import current_run
 from django_dhara.lifecycle.followers import follower_row
-from django_dhara.run.announcements import scheduled_task_signals
 from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State, StepKind
 from django_dhara.steps.explain import describe_wait
@@ -179,6 +176,23 @@ class MemoryBackend(QueueBackend):
         _follow_test_case()
         due_at = timezone.now() + call.wait
         _collected.setdefault(self.alias, []).extend(KeptCall(call, *part, due_at) for part in call.parts)
+
+    def record_left_out(self, task: UUID, lease: int, number: int) -> None:
+        entry = self.memory.find(task)
+        entry.claim = replace(entry.claim, metadata=with_options(entry.claim.metadata, {LEFT_OUT: number}))
+
+    def take_collected(self, queues: Collection[str] | None = None, ahead: timedelta = MAX_DELAY) -> bool:
+        """Turn the groups that are full, or due within `ahead`, into tasks. Return whether there were any."""
+        _follow_test_case()
+        rows = take_rows(_collected.get(self.alias, []), self.settings.max_payload_bytes, queues, ahead)
+        return bool(rows and self.keep(rows))
+
+    def preview_collected(self) -> list[TaskResult]:
+        """Return the tasks that the waiting values would become, without creating them."""
+        _follow_test_case()
+        calls = [*map(copy, _collected.get(self.alias, []))]
+        rows = take_rows(calls, self.settings.max_payload_bytes, None, MAX_DELAY)
+        return [_new_entry(self.alias, row).result for row in rows]
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber. If a subscriber rejects the arguments, do neither."""
@@ -383,7 +397,7 @@ class InlineBackend(MemoryBackend):
 
     def store_collected(self, call: NewCall) -> None:
         super().store_collected(call)
-        start_collected(self)
+        self.take_collected()
 
     def _commit(self, block: _AtomicBlock) -> None:
         super()._commit(block)
@@ -421,21 +435,6 @@ def get_backend(alias: str) -> MemoryBackend | DharaBackend:
     if not isinstance(backend, MemoryBackend | DharaBackend):
         raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a django_dhara backend.")
     return backend
-
-
-def start_collected(backend: QueueBackend, ahead: timedelta = MAX_DELAY) -> bool:
-    """Turn the groups that are full, or due within `ahead`, into tasks. Return whether there were any."""
-    options, tasks, has_more = backend.settings, [], True
-    if isinstance(backend, MemoryBackend):
-        _follow_test_case()
-        rows = take_rows(_collected.get(backend.alias, []), options.max_payload_bytes, ahead)
-        return bool(rows and backend.keep(rows))
-    while has_more:
-        started, has_more = start_batches(sql.on(options.database), backend.alias, options, ahead=ahead)
-        tasks += started
-    for call in scheduled_task_signals(type(backend), options.database, tasks) if tasks else ():
-        call()
-    return bool(tasks)
 
 
 def release_and_run(new: Iterable[Entry] = ()) -> None:

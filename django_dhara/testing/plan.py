@@ -22,3 +22,5 @@ class Plan(NamedTuple):
     #: None replays after each step, but less often after `ALWAYS_REPLAYED` steps.
     replay: bool | None = False
     raise_errors: bool = False
+    #: Whether `at` was given. Otherwise, collected values do not wait.
+    has_end: bool = False

@@ -29,9 +29,11 @@ from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
 from django_dhara.pruning.retention import erase_all
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
+from django_dhara.run.announcements import scheduled_task_signals
 from django_dhara.run.state import Run
 from django_dhara.states import QUEUED, Outcome, State, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
+from django_dhara.testing.collected import insert_tasks
 from django_dhara.testing.plan import NEVER
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
@@ -87,6 +89,12 @@ class DatabaseStore:
         if claim is None and self._sweep():
             return self._claim_next(worker, unknown)
         return claim
+
+    def take_collected(self, ahead: timedelta) -> bool:
+        tasks = insert_tasks(self._backend, self._queues, ahead)
+        for call in scheduled_task_signals(type(self._backend), self._database, tasks) if tasks else ():
+            call()
+        return bool(tasks)
 
     def _wake_receivers(self) -> None:
         if receivers := waits.tasks_with_messages(self._execute, limit=MAX_COUNT):

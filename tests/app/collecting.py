@@ -56,6 +56,11 @@ def delete_in_steps(context, notes: list[Note]):
         context.step(f"delete {position}", lambda note=note: note.delete()[0])
 
 
+@task(collect=Collect("notes", wait=10), takes_context=True)
+def read_in_steps(context, notes: list[Note]):
+    return [context.step(f"read {position}", lambda note=note: note.text) for position, note in enumerate(notes)]
+
+
 @task(collect=Collect("ids", size=2, wait=10), limits=Limit(1, per="tenant", fifo=True, name="collected-in-order"))
 def in_order(tenant: int, ids: list[int]):
     return tenant, ids

@@ -213,6 +213,19 @@ def test_a_list_does_not_shrink_under_the_steps_that_are_numbered_by_it(configur
     assert "make the parameter a primary key" in result.errors[-1].traceback
 
 
+def test_steps_go_on_without_a_value_that_was_deleted_before_they_began(configure):
+    notes = [Note.objects.create(text=text) for text in "abc"]
+    collecting.read_in_steps.collect(notes)
+    notes[0].delete()
+    assert returned() == [["b", "c"]]
+
+
+def test_a_task_is_canceled_if_its_values_were_deleted_with_their_owner(configure):
+    typed.collect([Note.objects.create()], owner=Note.objects.create())
+    Note.objects.all().delete()
+    assert [result.state for result in run_all()] == ["CANCELED"]
+
+
 def test_a_fifo_limit_keeps_the_batches_of_a_group_in_order(configure):
     collecting.in_order.collect(1, list(range(7)))
     assert returned() == [(1, [0, 1]), (1, [2, 3]), (1, [4, 5]), (1, [6])]
@@ -231,11 +244,27 @@ def test_a_retry_that_would_repeat_values_gets_a_warning(configure, is_distinct)
     assert kinds == ([] if is_distinct else ["enqueued_before_failure"])
 
 
-def test_assertions_see_collected_values(configure):
+def test_assertions_see_collected_values_without_closing_their_group(configure):
     assert_not_enqueued(reindex)
     reindex.collect(1, [1])
     reindex.collect(1, [2])
-    assert_enqueued(reindex, 1, [1, 2], times=1)
+    for ids in [1], [2], [1, 2]:
+        assert_enqueued(reindex, 1, ids, times=1)
+        with pytest.raises(AssertionError):
+            assert_not_enqueued(reindex, 1, [*ids, 9])
+        with pytest.raises(AssertionError):
+            assert_enqueued(reindex, 1, [*ids, 9])
+    assert_not_enqueued(reindex, 1, [9])
+    assert_not_enqueued(reindex, 2, [1])
+    reindex.collect(1, [3])
+    assert returned() == [(1, [1, 2, 3])]
+
+
+def test_running_other_queues_or_no_time_leaves_a_group_open(configure):
+    reindex.collect(1, [1])
+    assert returned(queues=["other"]) == returned(at=0) == []
+    reindex.collect(1, [2])
+    assert returned() == [(1, [1, 2])]
 
 
 def test_the_signal_is_sent_for_the_task(configure):

@@ -116,6 +116,15 @@ def test_migrating_back_does_not_drop_waiting_values(db):
         call_command("migrate", "dhara", "0031", verbosity=0)
 
 
+def test_a_copy_does_not_run_the_values_of_its_original(db, settings):
+    reindex.collect(1, [1])
+    settings.DHARA = {"ENVIRONMENT": "staging"}
+    with pytest.raises(CommandError, match="Nothing was changed"):
+        output("dhara_adopt")
+    assert "Collected calls: 1" in output("dhara_adopt", "--tasks=cancel", "--schedules=pause")
+    assert not CollectedCall.objects.exists()
+
+
 def output(*words):
     call_command(*words, stdout=(text := StringIO()))
     return text.getvalue()

@@ -18,6 +18,7 @@ import pytest
 import django_dhara
 from django_dhara import (
     Breaker,
+    Collect,
     Rate,
     Retry,
     Snooze,
@@ -34,6 +35,7 @@ from django_dhara import (
 )
 from django_dhara.compat import InvalidTask
 from django_dhara.conf import project
+from django_dhara.durations import to_seconds
 from django_dhara.events import topics
 from django_dhara.limits import operations, overrides, rate_tokens
 from django_dhara.run.context import Context
@@ -100,6 +102,7 @@ SECONDS_OF = {
     "Task.using.expires": lambda value: add.using(expires=value).expires.total_seconds(),
     "Snooze.delay": lambda value: Snooze(value).delay,
     "Retry.after": lambda value: Retry(value).delay,
+    "Collect.wait": lambda value: to_seconds(Collect("ids", wait=value).wait),
     "Unique.max_wait": lambda value: Unique(replace=True, max_wait=value).max_wait,
     "Breaker.give_up_after": lambda value: Breaker(OSError, give_up_after=value).give_up_after,
     "Rate.seconds": lambda value: Rate(1, value).seconds,

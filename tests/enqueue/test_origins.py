@@ -44,7 +44,7 @@ from django_dhara.operate.tasks import change
 from django_dhara.schedules import tick
 from django_dhara.tasks import Task, registry
 from django_dhara.testing import run_one
-from django_dhara.testing.backends import start_collected
+from django_dhara.testing.collected import insert_tasks
 from django_dhara.testing.slots import fireable_schedules
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
@@ -336,7 +336,8 @@ def by_enqueue(subject, given):
 
 def by_collect(subject, given):
     subject.collect(ids=[1])
-    start_collected(subject.get_backend())
+    backend = subject.get_backend()
+    backend.take_collected() if hasattr(backend, "memory") else insert_tasks(backend, None, HOUR)
 
 
 ORIGINS = {
@@ -363,7 +364,7 @@ ORIGINS = {
     "import": Origin(by_import, ("management/importers/move",)),
     "API": Origin(by_api, ("api/enqueue",)),
     "collect": Origin(by_collect, ("collected/calls", "collected/store")),
-    "collect in memory": Origin(by_collect, (), MANUAL),
+    "collect in memory": Origin(by_collect, ("testing/collected",), MANUAL),
     "enqueue in memory": Origin(by_enqueue, ("testing/backends",), MANUAL),
     "part in memory": Origin(by_part, (), MANUAL),
     "event in memory": Origin(by_event, (), MANUAL),

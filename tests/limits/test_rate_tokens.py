@@ -135,9 +135,16 @@ def test_a_cost_above_the_burst_needs_a_full_bucket_and_the_next_call_waits_for_
     assert (reserved(), key.kept_until - key.counted_at > timedelta(hours=500)) == (490, True)
 
 
-@pytest.mark.parametrize("cost", [0, -1, 1.5, True, "1", None])
+def test_a_cost_of_zero_needs_no_token():
+    rate = Rate(1, HOUR, name="free")
+    rate.take(), rate.take(cost=0, timeout=0)
+    with pytest.raises(TimeoutError):
+        rate.take(timeout=0)
+
+
+@pytest.mark.parametrize("cost", [-1, 1.5, True, "1", None])
 def test_an_invalid_cost_is_refused(cost):
-    with pytest.raises(ValueError, match=f"^cost must be a whole number from 1 to 1,000,000,000, not {cost!r}.$"):
+    with pytest.raises(ValueError, match=f"^cost must be a whole number from 0 to 1,000,000,000, not {cost!r}.$"):
         Rate(1, name="tokens").take(cost=cost)
 
 

@@ -119,8 +119,8 @@ def test_the_commands_say_what_they_changed(db, capsys):
     call_command("dhara_resume", "mail")
     call_command("dhara_resume", "mail")
     assert capsys.readouterr().out.splitlines() == [
-        "Queue mail is paused: workers will not claim tasks from it. To undo this, run `manage.py dhara_resume`.",
-        "Queue slow is paused: workers will not claim tasks from it. To undo this, run `manage.py dhara_resume`.",
+        "Queue mail is paused: workers will not claim tasks from it. To undo this, pass it to `dhara_resume`.",
+        "Queue slow is paused: workers will not claim tasks from it. To undo this, pass it to `dhara_resume`.",
         "Queue mail is already paused.",
         "Queue mail was resumed.",
         "Queue mail was not paused.",

@@ -480,7 +480,7 @@ def test_a_customer_gets_one_digest_after_an_hour(load, tables, monkeypatch, set
     monkeypatch.setattr(restore, "_find_model", lambda label, _: Order if label.endswith("order") else Customer)
     recipe, customer = load("A digest"), Customer.objects.create()
     orders = Order.objects.bulk_create(Order(customer=customer, status=status) for status in ("paid", "lost", "sent"))
-    for order in orders:
+    for order in orders * 2:
         recipe.send_digest.collect(order.customer, [order])
     orders[1].delete()
     assert run_all(at=HOUR / 2) == []

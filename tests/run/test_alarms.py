@@ -24,8 +24,10 @@ def call():
 
 def ring(alarm):
     """Set the alarm from another thread, and give it time to go off."""
-    setter = threading.Thread(target=alarm.set, args=[CancelledError])
-    setter.start()
+    has_started = threading.Event()
+    setter = threading.Thread(target=lambda: has_started.wait() and alarm.set(CancelledError))
+    setter.start()  # after a test of Sentry, this runs its code, which may be interrupted
+    has_started.set()
     setter.join()
     for _ in range(5):
         time.sleep(interrupts.CHECK_SECONDS)  # the watcher announces none of its checks

@@ -10,9 +10,11 @@ from django.db.models import F
 from django.urls import reverse
 
 from django_dhara import Limit, Rate, limits, pause, resume, task
-from django_dhara.limits import rate_tokens
+from django_dhara.database import sql
+from django_dhara.limits import rate_tokens, rules
 from django_dhara.models import Limit as LimitRow
 from django_dhara.models import LimitKey, Override
+from django_dhara.models import Task as Row
 from django_dhara.run.state import Run
 from django_dhara.steps.running import pacing
 from django_dhara.tasks import limits as limit_options
@@ -100,6 +102,7 @@ PAUSES = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", PAUSES)
 def test_a_pause_ends_the_run_after_its_step_without_a_cleanup_or_an_attempt(kind):
     function, begin, end = PAUSES[kind]
@@ -273,6 +276,7 @@ def takes_in_transaction(rate, block=transaction.atomic, **options):
     return body
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("function", "block"), [(scripted, transaction.atomic), (atomic_task, nullcontext)])
 def test_a_task_without_steps_rolls_back_and_is_held_for_a_paused_rate(function, block):
     limits.pause(rate := a_rate())
@@ -281,6 +285,56 @@ def test_a_task_without_steps_rolls_back_and_is_held_for_a_paused_rate(function,
     assert (row(result).state, row(result).failures, notes()) == ("HELD", 0, [])
     limits.resume(rate), run_all()
     assert (outcome(result), notes()) == (None, ["written"])
+
+
+def test_a_task_without_steps_fails_instead_of_repeating_its_work_in_silence():
+    def body(context):
+        takes_in_transaction(rate)(context)
+        limits.pause(rate)
+        takes_in_transaction(rate)(context)
+
+    rate = a_rate()
+    result = enqueue(body)
+    assert isinstance(run_next().exception, TimeoutError)
+    assert (row(result).failures, notes()) == (1, ["written"])
+
+
+def test_a_task_without_steps_that_cannot_restart_does_not_ignore_the_pause():
+    limits.pause(rate := a_rate())
+    assert ("is paused" in finish(takes_in_transaction(rate), max_attempts=1), notes()) == (True, [])
+
+
+def test_take_uses_the_token_of_the_claim_once_if_its_task_was_held():
+    def body(context):
+        rate.take(timeout=0)
+        note("taken")()
+        rate.take(timeout=0)
+
+    (rate := a_rate(1, DAY)).take()
+    enqueue(body)
+    run = claim()
+    run.claim.line = f"{rate.name}\n"
+    assert (isinstance(call(run).exception, TimeoutError), notes()) == (True, ["taken"])
+
+
+def test_a_task_that_is_held_for_a_rate_does_not_hold_the_others_of_its_function():
+    limits.pause(rate := a_rate())
+    held = enqueue(takes_in_transaction(rate), limited)
+    LimitRow.objects.all().delete()
+    run_all()
+    rate_tokens.declare("default", rate)
+    Row.objects.update(
+        state="HELD", line=f"{KEYED.name}\ta\n{rate.name}\n", finished_at=None, run_at=row(held).enqueued_at
+    )
+    for _ in range(30):
+        enqueue(lambda context: None, limited)
+    assert (len(run_all()), row(held).state) == (30, "HELD")
+
+
+def test_the_latest_declaration_of_a_rate_applies_to_held_tasks():
+    for number in 1, 1000, 1:
+        rate_tokens.declare("default", Rate(number, name="changed"))
+    assert rules.current_rules(sql.on("default"), "default")["changed"].number == 1
 
 
 def test_a_function_cannot_swallow_the_end_of_its_run():

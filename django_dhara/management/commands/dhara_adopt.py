@@ -38,7 +38,7 @@ class Command(flags.Command):
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
-        parser.add_argument("--tasks", choices=("cancel", "keep"), help="What to do with all unfinished tasks.")
+        parser.add_argument("--tasks", choices=("cancel", "keep"), help="What to do with all unfinished work.")
         parser.add_argument("--schedules", choices=("pause", "keep"), help="What to do with all schedules.")
         parser.add_argument("--database", metavar="ALIAS", help="Adopt only this database. Default: all with a queue.")
         parser.add_argument(
@@ -56,7 +56,9 @@ class Command(flags.Command):
             raise CommandError(_ALREADY_ADOPTED)
         if cancels or pauses or any(each.name or each.is_copy for each in others.values()):
             self._mention_recipients()
-        needs_choice = any(each.name or each.tasks or each.schedules or each.workers for each in others.values())
+        needs_choice = any(
+            each.name or each.tasks or each.collected or each.schedules or each.workers for each in others.values()
+        )
         if needs_choice and not (options["tasks"] and options["schedules"]):
             raise CommandError(_MUST_CHOOSE)
         copies = [alias for alias, contents in others.items() if contents.name or contents.is_copy or cancels or pauses]
@@ -87,6 +89,8 @@ class Command(flags.Command):
             state = "is a restored copy, and belongs" if contents.is_copy else "belongs"
             self.stdout.write(f"The database '{alias}' {state} to {_describe(contents.name)}.")
             self._list("Unfinished tasks", contents.tasks, verbosity)
+            if contents.collected:
+                self._list("Collected calls", contents.collected, verbosity)
             self._list("Active schedules", contents.schedules, verbosity)
             self.stdout.write(f"Workers with a recent heartbeat: {contents.workers:,}")
         return contents

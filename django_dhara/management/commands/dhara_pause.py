@@ -33,7 +33,7 @@ class Command(flags.Command):
     )
 
     change: Callable[..., bool] = staticmethod(tasks.pause)
-    changed = "Queue {} is paused: workers will not claim tasks from it. To undo this, run `manage.py dhara_resume`."
+    changed = "Queue {} is paused: workers will not claim tasks from it. To undo this, pass it to `dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (
         "Warning: no task, function, worker or setting uses a queue named {}. Is it misspelled? "

@@ -32,16 +32,15 @@ class Pacing:
         self.held_by: str | None = None
         #: The backend, rate and key of a pause that the run has passed in a transaction, and has yet to wait for.
         self.passed_pause: tuple[str, Rate, str] | None = None
-        #: The keys of which the claim has taken a token that no row has used yet.
-        self._prepaid = set(keys.split_line(steps.run.claim.line or ""))
 
     def take(self, rate: Rate, key: str, most: int) -> int:
         """Wait until the rate allows some rows, and return their number."""
         steps = self._steps
         while True:
-            rows, seconds = steps.store.take_tokens(rate, key, most, prepaid=int(key in self._prepaid))
+            is_prepaid = key in keys.split_line(steps.run.claim.line or "") and key not in steps.run.taken_keys
+            rows, seconds = steps.store.take_tokens(rate, key, most, prepaid=int(is_prepaid))
             if rows:
-                self._prepaid.discard(key)
+                steps.run.taken_keys |= {key}
                 return rows
             if steps.may_pause and seconds > min(MAX_WAIT_SECONDS, steps.seconds_left):
                 self._hold(rate, key)
@@ -52,15 +51,17 @@ class Pacing:
     def meet_pause(self, alias: str, rate: Rate, key: str) -> bool:
         """Deal with a paused rate for which `take()` cannot wait. Usually this ends the run, and its transaction.
 
-        Return True if the run cannot restart, and so goes on. Return False if it can neither go on nor wait.
+        Return True if the run cannot restart, and so goes on to the end of its step. Return False if it must fail.
         """
         steps = self._steps
         if not steps.may_pause:
-            self.passed_pause = alias, rate, key
-            return True
-        if alias == steps.settings.alias:
+            self.passed_pause = (alias, rate, key) if steps.active else None
+            return bool(steps.active)
+        # Otherwise, the function starts again from its beginning, and would repeat the work of its earlier tokens.
+        is_repeatable = steps.active or steps.settings.is_atomic
+        if alias == steps.settings.alias and (is_repeatable or not steps.run.taken_keys):
             self._hold(rate, key)
-        if steps.active or steps.settings.is_atomic:  # otherwise, each check would repeat the function's work
+        if is_repeatable:
             raise steps.decision.refuse(Suspended(RECHECK_SECONDS, steps.active or ""))
         return False
 
