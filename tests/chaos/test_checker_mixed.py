@@ -19,6 +19,7 @@ from tests.chaos.mixed.capabilities import (
     by_hand,
     celery,
     checkpoints,
+    collected,
     commands,
     cutoffs,
     durable,
@@ -877,6 +878,37 @@ def a_task_falls_back_to_the_default_shard(s, wrong):
 @breaks(shards.a_task_commits_with_the_task_that_enqueued_it)
 def an_enqueue_commits_outside_the_transaction_of_its_shard(s, wrong):
     s.add("a", shards.bill).run("a").add("b", shards.remind, bill="a", joins=not wrong)
+
+
+def collect(s, *values):
+    return s.note("collected", values=list(values), group=["a", "default", "public"])
+
+
+@breaks(collected.each_value_of_a_task_was_committed_and_is_in_no_other)
+def two_workers_take_one_value(s, wrong):
+    collect(s, "x", "y").add("a", collected.index, values=["x"])
+    s.add("b", collected.index, values=["x", "y"] if wrong else ["y"])
+
+
+@breaks(collected.each_value_of_a_task_was_committed_and_is_in_no_other)
+def a_value_outlives_a_rollback(s, wrong):
+    (s if wrong else collect(s, "x")).add("a", collected.index, values=["x"])
+
+
+@breaks(collected.each_committed_value_gets_a_task)
+def the_rest_of_a_split_call_is_lost(s, wrong):
+    collect(s, "x", "y").add("a", collected.index, values=["x"])
+    (s if wrong else s.add("b", collected.index, values=["y"])).event("rows", tables={})
+
+
+@breaks(collected.no_task_exceeds_its_size)
+def a_call_is_not_split(s, wrong):
+    s.add("a", collected.index, values=list(range(collected.SIZE + wrong)))
+
+
+@breaks(collected.values_run_in_their_group)
+def the_values_of_two_tenants_are_joined(s, wrong):
+    collect(s, "x").event("values", id="a", values=["x"], group=["a", "default", "acme" if wrong else "public"])
 
 
 def locked_out(s, function):

@@ -151,6 +151,11 @@ def _attempts_are_never_deleted():
     )
 
 
+@plant("split calls keep their values", "collected")
+def _split_calls_keep_their_values():
+    _replace("collected.store", "_EXCHANGE", "SET number = remaining", "SET number = number")
+
+
 @plant("open keys stop nothing", "breaker")
 def _open_keys_stop_nothing():
     _module("limits.capacity").Capacities._load_breaker = lambda *arguments: None

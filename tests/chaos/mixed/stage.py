@@ -26,7 +26,8 @@ FROM_FAULTS = ("rescued", "batches hit by a kill", "batches hit by a freeze")
 RARELY_BROKEN = {"rate": RATE_REACHED, "unique": "arguments replaced", "job": "jobs revived"}
 
 _LEFT = """
-SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link), (SELECT last_value FROM chaos_order)
+SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link) OR EXISTS (SELECT FROM dhara_collected),
+       (SELECT last_value FROM chaos_order)
 """
 _UNFINISHED = f"SELECT count(*) FROM dhara_task WHERE finished_at IS NULL AND queue <> '{BURSTS}'"
 
@@ -91,7 +92,7 @@ class MixedStage(Stage):
         return False
 
     def _drain(self, seconds):
-        """Wait until all tasks have ended and the workers have pruned them."""
+        """Wait until all collected values have tasks, all tasks have ended, and the workers have pruned them."""
         self._call_hooks("close")
         ends, changed, last = monotonic() + seconds, monotonic(), None
         while monotonic() < min(ends, changed + STALLED):
