@@ -27,13 +27,19 @@ MAX_CALLS = 2000
 #: A worker stops reading calls once their payloads have this many characters, or twice as many as a task may have.
 MAX_LENGTH = 4_000_000
 
+#: A prepared statement must return rows.
 _INSERT = """/* dhara:collect */
 INSERT INTO dhara_collected (backend, group_key, due_at, size, is_distinct, function, queue, priority, max_attempts,
                              timeout, metadata, line, number, length, payload)
 SELECT %(backend)s, %(group_key)s::uuid, statement_timestamp() + %(wait)s, %(size)s, %(is_distinct)s, %(function)s,
-       %(queue)s, %(priority)s, %(max_attempts)s, %(timeout)s::float8, %(metadata)s::jsonb, %(line)s,
-       unnest(%(numbers)s::int[]), unnest(%(lengths)s::int[]), string_to_table(%(payloads)s, chr(10))::jsonb
+       %(queue)s, %(priority)s, %(max_attempts)s, %(timeout)s::float8, %(metadata)s::jsonb, %(line)s, {}
+RETURNING 1
 """
+#: Nearly every call has one part, and the server plans this form faster.
+_INSERT_ONE = _INSERT.format("%(numbers)s, %(lengths)s, %(payloads)s::jsonb")
+_INSERT_MANY = _INSERT.format(
+    "unnest(%(numbers)s::int[]), unnest(%(lengths)s::int[]), string_to_table(%(payloads)s, chr(10))::jsonb"
+)
 
 
 def store_call(backend: str, options: Options, call: NewCall) -> None:
@@ -44,10 +50,13 @@ def store_call(backend: str, options: Options, call: NewCall) -> None:
         "backend": backend, "group_key": call.group_key, "wait": call.wait, "size": call.size,
         "is_distinct": call.is_distinct, "function": row.function, "queue": row.queue,
         "priority": int(row.task.priority), "max_attempts": row.max_attempts, "timeout": row.timeout,
-        "metadata": row.metadata, "line": row.line, "numbers": array(numbers), "lengths": array([*map(len, payloads)]),
-        "payloads": "\n".join(payloads),
+        "metadata": row.metadata, "line": row.line, "payloads": "\n".join(payloads),
     }  # fmt: skip
-    sql.run(connection, _INSERT, parameters, prepare=options.prepared_enqueues)
+    if len(payloads) == 1:
+        statement, sizes = _INSERT_ONE, {"numbers": numbers[0], "lengths": len(payloads[0])}
+    else:
+        statement, sizes = _INSERT_MANY, {"numbers": array(numbers), "lengths": array([*map(len, payloads)])}
+    sql.run(connection, statement, parameters | sizes, prepare=options.prepared_enqueues)
 
 
 class Round(NamedTuple):
@@ -73,8 +82,10 @@ def start_batches(execute: Execute, backend: str, options: Options, *, ahead: ti
 
 #: The oldest calls of a group. With `=`, the planner could walk the primary key instead of the group's index.
 _OF_GROUP = "FROM dhara_collected WHERE group_key = ANY (ARRAY[candidate.group_key]) ORDER BY group_key, id"
+#: The table is usually empty when it is analyzed. If the planner knew the limits, it would expect fewer rows than that,
+#: and read and sort a whole backlog. A subquery hides a limit, so that the index is read in order.
 _FIRST_CALLS = f"""(SELECT id, group_key, size, due_at FROM dhara_collected
-    WHERE backend = %(backend)s AND {{}} ORDER BY backend, is_new, due_at LIMIT {MAX_CALLS})"""
+    WHERE backend = %(backend)s AND {{}} ORDER BY backend, is_new, due_at LIMIT (SELECT {MAX_CALLS}))"""
 _IS_DUE = "due_at <= statement_timestamp() + %(ahead)s"
 #: Only a new call can fill a group, so the other groups are not read until they are due. A call stays new until its
 #: group has been counted and found too small. Of two calls that commit at once, the later is counted with both.
@@ -100,7 +111,7 @@ SELECT id, group_key::text, number, {_IS_DUE}, size, is_distinct, payload::text,
     SELECT *, sum(length) OVER earlier - length AS start,
            sum(length) OVER earlier >= %(max_length)s OR count(*) OVER earlier = %(limit)s AS is_last
     FROM (SELECT call.*, position FROM unnest(%(keys)s::uuid[]) WITH ORDINALITY AS candidate(group_key, position)
-          CROSS JOIN LATERAL (SELECT * {_OF_GROUP} LIMIT %(limit)s) AS call
+          CROSS JOIN LATERAL (SELECT * {_OF_GROUP} LIMIT (SELECT %(limit)s::int)) AS call
           ORDER BY position, id LIMIT %(limit)s) AS few
     WINDOW earlier AS (ORDER BY position, id)) AS measured
 WHERE start < %(max_length)s ORDER BY position, id

@@ -1,13 +1,15 @@
 """Callers and workers do not wait for each other, and each value reaches exactly one task."""
 
 from datetime import timedelta
+from itertools import chain
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_dhara.collected import store
 from django_dhara.conf import Options
 from django_dhara.database import sql
+from django_dhara.database.prepared import PREPARE_AFTER_STATEMENTS
 from django_dhara.models import CollectedCall, Task
 from tests.app.collecting import reindex
 from tests.support.plans import Plan, run
@@ -105,6 +107,20 @@ def test_calls_with_long_arguments_are_read_in_portions_and_all_reach_a_task(db,
     assert lists() == [[0, 1, 2], [3, 4]]
 
 
+def test_short_and_long_calls_can_be_prepared(commits, settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"PREPARED_ENQUEUES": True}}}
+    calls = [[0], [*range(9)]] * PREPARE_AFTER_STATEMENTS
+    connection.close()
+    try:
+        for ids in calls:
+            reindex.collect(1, ids)
+        assert len(sql.on("default")("SELECT 1 FROM pg_prepared_statements WHERE statement ~ 'dhara:collect'", {})) == 2
+    finally:
+        connection.close()
+    start_all()
+    assert [*chain(*lists())] == [*chain(*calls)]
+
+
 def test_other_backends_keep_their_calls(db):
     reindex.collect(1, [1])
     CollectedCall.objects.update(backend="other")
@@ -136,3 +152,23 @@ def test_waiting_groups_are_not_read_to_start_the_one_that_is_due(db, statistics
 
     assert len(start(explain, DAY).tasks) == 1
     assert (len(rows), max(rows) < 10) == (3, True), rows
+
+
+def test_a_round_reads_only_the_head_of_a_backlog_that_the_planner_does_not_expect(db):
+    run("ANALYZE dhara_collected")
+    reindex.collect(1, [1])
+    run("""INSERT INTO dhara_collected (backend, group_key, number, length, due_at, size, is_distinct, function, queue,
+                                        priority, payload, max_attempts, metadata)
+           SELECT backend, group_key, 1, length, due_at, size, false, function, queue, 0, payload, 1, metadata
+           FROM dhara_collected, generate_series(1, 20000)""")
+    run("SET LOCAL enable_seqscan = off")
+    rows = []
+
+    def explain(statement, parameters):
+        if "dhara:collected_exchange" not in statement:
+            [[[plan]]] = sql.on("default")(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}", parameters)
+            rows.append(max(node["Actual Rows"] for node in Plan(plan["Plan"]).nodes))
+        return sql.on("default")(statement, parameters)
+
+    assert start(explain).has_more
+    assert (len(rows), max(rows) < 2 * store.MAX_CALLS) == (2, True), rows
