@@ -22,10 +22,10 @@ def index(values: list[int]):
 
 
 def call(first, count, seconds, path):
-    """Collect `count` values, one per call, and save when each was committed.
+    """Collect `count` values, and save when each was committed.
 
-    Two transactions stay open until the gate opens, and one of them rolls back. The other values follow at an even
-    rate, and every twentieth is rolled back.
+    Two transactions stay open until the gate opens, and one of them rolls back. The other values follow one per call
+    at an even rate, and every twentieth is rolled back.
     """
     values, committed = range(first, first + count), {}
     with ThreadPoolExecutor() as pool:
@@ -47,8 +47,8 @@ def _autocommit(value):
 
 def _collect(values, *, commits, is_held=False):
     with transaction.atomic():
-        for value in values:
-            index.collect([value])
+        for start in range(0, len(values), 7):  # so that some calls are split between two tasks
+            index.collect(list(values[start : start + 7]))
         if is_held:
             with connection.cursor() as cursor:
                 cursor.execute("SELECT pg_advisory_xact_lock_shared(%s)", [GATE])

@@ -1,6 +1,7 @@
 """Real callers collect values of one group, with rollbacks and open transactions, while real workers are killed."""
 
 import json
+from statistics import median
 from time import monotonic, sleep
 
 import pytest
@@ -119,9 +120,9 @@ def test_50000_values_need_few_runs_and_wait_briefly(crew, database, tmp_path):
     committed = run_at_full_size(crew, tmp_path, kills=False)
     check_each_value_has_one_task(database, committed, size=500)
     runs = database.value("SELECT sum(lease) FROM dhara_task")
-    lags = sorted(started - committed[value] for values, started in batches(database) for value in values)
+    lags = [started - committed[value] for values, started in batches(database) for value in values]
     seconds = max(committed.values()) - min(committed.values())
-    print(f"{len(committed)} values in {seconds:.0f} s, {runs} runs, lag p50 {lags[len(lags) // 2]:.2f} s, max {lags[-1]:.2f} s")
+    print(f"{len(committed)} values in {seconds:.0f} s, {runs} runs, lag p50 {median(lags):.2f}, max {max(lags):.2f}")
     assert seconds <= 120
     assert runs <= 150
-    assert lags[-1] <= 2 + 2
+    assert max(lags) <= 2 + 2

@@ -22,8 +22,10 @@ BREAKER = Breaker(on=ServiceDown, per="key", name="service", give_up_after=3)
 
 @function(limits=BREAKER)
 def calls_a_service(context, key, down_until, **call):
-    event("called", is_probe=bool(current_run.get().claim.probes), **run_of(context))
-    if down_until is None or time() < down_until:
+    """First attempts fail too, or a key would never open if a slow machine starts its tasks after the outage."""
+    is_probe = bool(current_run.get().claim.probes)
+    event("called", is_probe=is_probe, **run_of(context))
+    if down_until is None or time() < down_until or (context.attempt == 1 and not is_probe):
         raise ServiceDown
     return perform(context, call)
 
