@@ -22,6 +22,10 @@ mix                     enqueue the mixed load of soak.py, until it is killed (W
 steady SHAPE COUNT RATE enqueue COUNT tasks in one of the shapes of costs.py, RATE each second (W26)
 prune                   delete all completed tasks (W26)
 startup                 measure what django_dhara adds to the start of a site and to `migrate` (W27)
+values VERB COUNT       `collect` or `enqueue` one value for each of COUNT rows (W30)
+calls LENGTH            time collect() and enqueue() with a list of this length (W31)
+groups COUNT            add COUNT groups that are due tomorrow (W32)
+probes COUNT RATE NEW   add NEW such groups, and then COUNT that are soon due, RATE each second (W32)
 """
 
 from __future__ import annotations
@@ -73,6 +77,10 @@ _ELSEWHERE = {
     "mix": "soak",
     "steady": "costs",
     "prune": "costs",
+    "values": "collected",
+    "calls": "collected",
+    "groups": "collected",
+    "probes": "collected",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:
@@ -81,6 +89,8 @@ elif harness.WORKLOAD == "W15":
     from benchmarks.ours import flows
 
     flows.time_statements()
+elif harness.WORKLOAD in {"W30", "W31", "W32"}:
+    from benchmarks.ours import collected  # noqa: F401 - a worker only polls if its project declares a `Collect`
 
 
 class Producer:

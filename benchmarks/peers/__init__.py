@@ -71,6 +71,25 @@ PEERS: tuple[Contender, ...] = (
         only=("W27",),
     ),
     Contender(
+        name="celery-batches",
+        driver=("{python}", "peers/celery-batches/driver.py"),
+        # celery-batches does not allow Celery 5.7.
+        requirements=(
+            "celery-batches==0.11",
+            "celery[redis]==5.6.3",
+            "kombu==5.7.0",
+            "redis==8.1.0",
+            "hiredis==3.5.0",
+            *SAME_ORM,
+        ),
+        ecosystem="python",
+        remaining=_unacknowledged,
+        settings="Redis and Celery as for `celery`; flush_every 500, flush_interval 2, 2 prefork processes, "
+        "unlimited prefetch",
+        needs_redis=True,
+        only=("W30",),
+    ),
+    Contender(
         name="oban",
         driver=("{python}", "peers/oban/driver.py"),
         requirements=("oban==0.7.0", "uvloop==0.23.0", "psycopg-pool==3.3.3", _PSYCOPG),

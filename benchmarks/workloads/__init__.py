@@ -1,5 +1,6 @@
 """The workloads, by name."""
 
+from benchmarks.workloads.collected import W30, W31, W32
 from benchmarks.workloads.costs import W26
 from benchmarks.workloads.drain import W1, W5, W10, W18
 from benchmarks.workloads.durable import W22, W23, W24
@@ -22,6 +23,6 @@ from benchmarks.workloads.workload import Workload
 
 _ALL = (
     W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18, W19, W20, W21, W22, W23, W24,
-    W25, W26, W27, W28, W29,
+    W25, W26, W27, W28, W29, W30, W31, W32,
 )  # fmt: skip
 WORKLOADS: dict[str, Workload] = {each.name: each() for each in _ALL}

@@ -177,7 +177,7 @@ def _watch(
     trial: Trial, workers: Sequence[Process], count: int, seconds: float, on_progress: OnProgress
 ) -> dict[str, float]:
     """Measure for `seconds`, or until the backlog is about to run out."""
-    cpu_before = _cpu_seconds(trial, workers)
+    cpu_before = cpu_seconds(trial, workers)
     began, first = time.monotonic(), trial.number(_CHANGED)
     passed, last, step = 0.0, first, 0.0
     while passed < seconds and last + 2 * step < count:
@@ -187,7 +187,7 @@ def _watch(
         on_progress(passed / seconds)
     if last in (first, count):
         raise workers[0].failure(f"no steady rate: {first:g} of {count} rows were changed at first, and then {last:g}")
-    cpu = {name: used - cpu_before[name] for name, used in _cpu_seconds(trial, workers).items()}
+    cpu = {name: used - cpu_before[name] for name, used in cpu_seconds(trial, workers).items()}
     return {"rate": (last - first) / passed} | {name: used * 1e6 / (last - first) for name, used in cpu.items()}
 
 
@@ -197,7 +197,8 @@ def _step(workers: Sequence[Process]) -> None:
         worker.check()
 
 
-def _cpu_seconds(trial: Trial, workers: Sequence[Process]) -> dict[str, float]:
+def cpu_seconds(trial: Trial, workers: Sequence[Process]) -> dict[str, float]:
+    """The CPU time that the workers and the server have used so far."""
     postmaster = trial.postmaster()
     server = {"server_cpu": family_cpu_seconds([postmaster])} if postmaster else {}
     return {"worker_cpu": family_cpu_seconds([worker.pid for worker in workers])} | server

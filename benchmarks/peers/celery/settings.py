@@ -1,4 +1,4 @@
-"""Django settings for Celery in W19 and W28."""
+"""Django settings for Celery in W19, W28 and W30."""
 
 import harness
 

@@ -3,6 +3,7 @@
 import os
 
 from django.db import models
+from django.db.models.functions import Now
 
 
 class Order(models.Model):
@@ -34,3 +35,8 @@ def change(i):
     order = Order.objects.get(pk=i)
     order.count_change()
     order.save()
+
+
+def change_all(ids):
+    """Change these rows with one statement, and store its time in `created_at`."""
+    Order.objects.filter(pk__in=ids).update(changes=models.F("changes") + 1, changed_by=os.getpid(), created_at=Now())
