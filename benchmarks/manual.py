@@ -34,8 +34,9 @@ _COMPARED = (
 
 _OUTAGE = {"no breaker, 1 worker": "Dhara without a breaker", "celery, 1 worker": "Celery"}
 
-#: The other measurements: title, workload, metric, Dhara's row, and the titles of the rows beside it.
-_OTHERS: tuple[tuple[str, str, str, str, Mapping[str, str]], ...] = (
+#: A title, a workload, a metric, Dhara's row, and the titles of the rows beside it.
+_Measurement = tuple[str, str, str, str, Mapping[str, str]]
+_OTHERS: tuple[_Measurement, ...] = (
     ("statements per second of an idle worker", "W6", "statements", US, {}),
     ("ms for the admin's list of 5 million tasks", "W11", "tasks", US, {}),
     ("ms for its slowest search", "W11", "search, bare value among pending tasks", US, {}),
@@ -46,6 +47,15 @@ _OTHERS: tuple[tuple[str, str, str, str, Mapping[str, str]], ...] = (
     ("calls to a service that hangs for 40 s, worst round", "W29", "calls", "breaker, 1 worker", _OUTAGE),
     ("seconds that other tasks wait meanwhile, p95, worst round", "W29", "wait", "breaker, 1 worker", _OUTAGE),
     ("seconds to catch up once the service is back, worst round", "W29", "recovery", "breaker, 1 worker", _OUTAGE),
+)
+
+_HEAD = ["", "Dhara", "for comparison"]
+
+_ONE_EACH = {"one task each": "one task each", "celery-batches": "celery-batches"}
+_WAITING = {"no other group": "with none"}
+_COLLECTED: tuple[_Measurement, ...] = (
+    ("values per second", "W30", "rate", "collected calls", _ONE_EACH),
+    ("ms from a group's due time to its start, with 100,000 others", "W32", "mean", "100,000 waiting groups", _WAITING),
 )
 
 
@@ -69,16 +79,35 @@ def comparison_table() -> str:
 
 def others_table() -> str:
     """One figure in each row, with those of other queues where they were measured."""
+    return _piped(_HEAD, _measurement_rows(_OTHERS))
+
+
+def collected_table() -> str:
+    """The figures of collected calls, with their own version and circumstances."""
+    run = results.load()["W31"]
+    costs = [
+        [
+            f"µs of CPU time to collect {row} (W31)",
+            _figure(run, row, "collect"),
+            f"`enqueue()` {_figure(run, row, 'enqueue')}",
+        ]
+        for row in run["rows"]
+    ]
+    version = run["versions"]["django_dhara"].split()[0]
+    figures = _piped(_HEAD, _measurement_rows(_COLLECTED) + costs)
+    return f"{figures}\n\nVersion {version}, measured on {_circumstances(run)}."
+
+
+def _measurement_rows(measurements: tuple[_Measurement, ...]) -> list[list[str]]:
     runs = results.load()
-    rows = [
+    return [
         [
             f"{title} ({workload})",
             _figure(runs[workload], ours, metric),
             "; ".join(f"{name} {_figure(runs[workload], row, metric)}" for row, name in others.items()),
         ]
-        for title, workload, metric, ours, others in _OTHERS
+        for title, workload, metric, ours, others in measurements
     ]
-    return _piped(["", "Dhara", "for comparison"], rows)
 
 
 def _figure(run: Mapping[str, Any], row: str, metric: str) -> str:

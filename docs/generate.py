@@ -475,6 +475,7 @@ PARTS = (
     ("guarantees.md", "arrows", arrows_table),
     ("benchmarks.md", "real", manual.real_tasks_table),
     ("benchmarks.md", "comparison", manual.comparison_table),
+    ("benchmarks.md", "collected", manual.collected_table),
     ("benchmarks.md", "others", manual.others_table),
     ("reference/scaling.md", "costs", estimate.costs_table),
     ("reference/scaling.md", "estimate", estimate.estimate_table),

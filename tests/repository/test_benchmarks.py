@@ -451,17 +451,23 @@ def test_the_kept_page_is_made_from_the_kept_results():
     assert (results.FOLDER / "RESULTS.md").read_text(encoding="utf-8") == results.render(results.load())
 
 
+#: The manual has a separate table for these, which names its own version.
+COLLECTED = {"W30", "W31", "W32"}
+
+
 def test_all_recorded_workloads_ran_on_one_machine_and_on_the_version_that_the_manual_names():
     page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    runs = results.load().values()
-    [(_, version)] = {(run["machine"]["cpu"], run["versions"]["django_dhara"].split()[0]) for run in runs}
+    runs = results.load()
+    assert len({run["machine"]["cpu"] for run in runs.values()}) == 1
+    [version] = {runs[name]["versions"]["django_dhara"].split()[0] for name in runs.keys() - COLLECTED}
     assert f"from version {version} " in page
 
 
-def test_the_workloads_that_the_manual_quotes_ran_on_one_commit():
+def test_the_workloads_that_the_manual_quotes_together_ran_on_one_commit():
     page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
-    runs = [results.load()[name] for name in {"W2", "W3", *re.findall(r"\bW\d+\b", page)}]  # it says "W1 to W4"
-    assert len({run["versions"]["django_dhara"] for run in runs}) == 1
+    quoted, runs = {"W2", "W3", *re.findall(r"\bW\d+\b", page)}, results.load()  # it says "W1 to W4"
+    for names in quoted - COLLECTED, COLLECTED:
+        assert len({runs[name]["versions"]["django_dhara"] for name in names}) == 1
 
 
 def test_the_page_lists_the_workloads_without_figures(section):
