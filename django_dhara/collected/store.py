@@ -7,7 +7,6 @@ then removes the values and inserts their tasks, provided that no other worker h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
 from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
@@ -67,26 +66,23 @@ class Round(NamedTuple):
     has_more: bool = False
 
 
-def start_batches(execute: Execute, backend: str, options: Options, *, ahead: timedelta = timedelta(0)) -> Round:
-    """Turn some of the groups that are full or due into tasks.
-
-    Args:
-        ahead: treat the groups that are due within this time as due now. Tests use this.
-    """
-    [(keys, size, counted)] = execute(_FIND_GROUPS, {"backend": backend, "ahead": ahead})
-    calls, is_cut = _read_calls(execute, keys, max(size, MAX_CALLS), options, ahead) if keys else ([], False)
+def start_batches(execute: Execute, backend: str, options: Options) -> Round:
+    """Turn some of the groups that are full or due into tasks."""
+    [(keys, size, counted)] = execute(_FIND_GROUPS, {"backend": backend})
+    calls, is_cut = _read_calls(execute, keys, max(size, MAX_CALLS), options) if keys else ([], False)
     batches = _form_all_batches(calls, options.max_payload_bytes, is_cut=is_cut)
     tasks = _exchange(execute, backend, batches, calls) if batches else []
     return Round(tasks, bool(tasks) or counted == MAX_CALLS)
 
 
 #: The oldest calls of a group. With `=`, the planner could walk the primary key instead of the group's index.
-_OF_GROUP = "FROM dhara_collected WHERE group_key = ANY (ARRAY[candidate.group_key]) ORDER BY group_key, id"
+_OF_GROUP = """FROM dhara_collected WHERE group_key = ANY (ARRAY[candidate.group_key]) AND size > 0
+    ORDER BY group_key, id"""
 #: The table is usually empty when it is analyzed. If the planner knew the limits, it would expect fewer rows than that,
 #: and read and sort a whole backlog. A subquery hides a limit, so that the index is read in order.
 _FIRST_CALLS = f"""(SELECT id, group_key, size, due_at FROM dhara_collected
     WHERE backend = %(backend)s AND {{}} ORDER BY backend, is_new, due_at LIMIT (SELECT {MAX_CALLS}))"""
-_IS_DUE = "due_at <= statement_timestamp() + %(ahead)s"
+_IS_DUE = "due_at <= statement_timestamp()"
 #: Only a new call can fill a group, so the other groups are not read until they are due. A call stays new until its
 #: group has been counted and found too small. Of two calls that commit at once, the later is counted with both.
 _FIND_GROUPS = f"""/* dhara:collected_groups */
@@ -118,12 +114,10 @@ WHERE start < %(max_length)s ORDER BY position, id
 """
 
 
-def _read_calls(
-    execute: Execute, keys: str, limit: int, options: Options, ahead: timedelta
-) -> tuple[list[WaitingCall], bool]:
+def _read_calls(execute: Execute, keys: str, limit: int, options: Options) -> tuple[list[WaitingCall], bool]:
     """Return the oldest calls of the first of these groups, and whether the last of those may have more."""
     max_length = max(MAX_LENGTH, 2 * options.max_payload_bytes)
-    rows = execute(_READ_CALLS, {"keys": keys, "limit": limit, "max_length": max_length, "ahead": ahead})
+    rows = execute(_READ_CALLS, {"keys": keys, "limit": limit, "max_length": max_length})
     return [WaitingCall(*row[:-1]) for row in rows], bool(rows) and rows[-1][-1]
 
 

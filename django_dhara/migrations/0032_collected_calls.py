@@ -35,7 +35,7 @@ class Migration(migrations.Migration):
             options={
                 'db_table': 'dhara_collected',
                 'default_permissions': (),
-                'indexes': [models.Index(fields=['group_key', 'id'], name='dhara_collected_group'), models.Index(fields=['backend', 'is_new', 'due_at'], name='dhara_collected_due')],
+                'indexes': [models.Index(condition=models.Q(('size__gt', 0)), fields=['group_key', 'id'], name='dhara_collected_group'), models.Index(fields=['backend', 'is_new', 'due_at'], name='dhara_collected_due')],
                 'constraints': [models.CheckConstraint(condition=models.Q(('due_at__range', (datetime.datetime(2, 1, 1, 0, 0, tzinfo=datetime.timezone.utc), datetime.datetime(9999, 1, 1, 0, 0, tzinfo=datetime.timezone.utc)))), name='dhara_collected_times')],
             },
         ),

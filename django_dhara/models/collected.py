@@ -37,7 +37,8 @@ class CollectedCall(models.Model):
         default_permissions = ()
         constraints = (readable("dhara_collected_times", "due_at"),)
         indexes = (
-            models.Index(name="dhara_collected_group", fields=("group_key", "id")),
+            # The condition always holds. It keeps the planner from scanning this whole index to find an id.
+            models.Index(name="dhara_collected_group", fields=("group_key", "id"), condition=models.Q(size__gt=0)),
             models.Index(name="dhara_collected_due", fields=("backend", "is_new", "due_at")),
         )
 

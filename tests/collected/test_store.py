@@ -5,6 +5,8 @@ from itertools import chain
 
 import pytest
 from django.db import connection, transaction
+from django.db.models import F
+from django.db.models.functions import Now
 
 from django_dhara.collected import store
 from django_dhara.conf import Options
@@ -20,7 +22,9 @@ DAY = timedelta(days=1)
 
 
 def start(execute=None, ahead=timedelta(0), **options):
-    return store.start_batches(execute or sql.on("default"), "default", Options(**options), ahead=ahead)
+    if ahead:
+        CollectedCall.objects.filter(due_at__gt=Now(), due_at__lt=Now() + ahead).update(due_at=F("due_at") - ahead)
+    return store.start_batches(execute or sql.on("default"), "default", Options(**options))
 
 
 def start_all(ahead=timedelta(0), **options):
@@ -64,9 +68,10 @@ def test_a_locked_call_holds_back_only_its_own_group(sessions):
     for tenant, ids in (1, [0]), (1, [1]), (2, [2]):
         reindex.collect(tenant, ids)
     other.begin()
-    other.execute("SELECT FROM dhara_collected WHERE payload -> 'kwargs' -> 'ids' = '[1]' FOR UPDATE", {})
+    other.execute(lock := "SELECT FROM dhara_collected WHERE payload -> 'kwargs' -> 'ids' = '[1]' FOR UPDATE", {})
     start_all()
-    start_all(DAY)
+    other.end(), CollectedCall.objects.update(due_at=Now()), other.begin(), other.execute(lock, {})
+    start_all()
     assert lists() == [[2]]
     other.end()
     start_all(DAY)
@@ -172,3 +177,10 @@ def test_a_round_reads_only_the_head_of_a_backlog_that_the_planner_does_not_expe
 
     assert start(explain).has_more
     assert (len(rows), max(rows) < 2 * store.MAX_CALLS) == (2, True), rows
+
+
+def test_only_the_primary_key_can_find_an_id(db):
+    """If the table had only dead rows when it was analyzed, the planner finds a scan of any whole index as cheap."""
+    run("ALTER TABLE dhara_collected DROP CONSTRAINT dhara_collected_pkey; SET LOCAL enable_seqscan = off")
+    plan = sql.on("default")("EXPLAIN SELECT FROM dhara_collected WHERE id = 1", {})
+    assert "dhara_collected_group" not in str(plan)

@@ -140,7 +140,7 @@ ELSEWHERE = {
 NOT_DURATIONS = {
     *("every.days", "every.hours", "every.minutes", "every.seconds"),
     *("full_jitter.random", "delay_from.backoff", "delay_from.default", "MemoryBackend.watch.seconds"),
-    "MemoryBackend.keep_throttle.seconds",
+    *("MemoryBackend.keep_throttle.seconds", "MemoryBackend.take_collected.ahead"),
 }
 
 
