@@ -16,7 +16,7 @@ from django.utils import timezone, translation
 
 from django_dhara import Collect, Limit, Unique, task
 from django_dhara.compat import InvalidTask, task_backends, task_enqueued
-from django_dhara.errors import ArgumentsError, PayloadTooLarge, PayloadTypeError
+from django_dhara.errors import ArgumentsError, PayloadError, PayloadTooLarge, PayloadTypeError, ShardError
 from django_dhara.hooks import Hook
 from django_dhara.models import CollectedCall, Task
 from django_dhara.testing import assert_enqueued, assert_not_enqueued, run_all, run_one
@@ -332,6 +332,22 @@ def test_each_shard_has_its_own_groups(shards):
         reindex.collect(tenant, [value])
     assert [CollectedCall.objects.using(database).count() for database in ("default", "db_eu", "db_us")] == [0, 2, 1]
     assert [(result.backend, result.kwargs["ids"]) for result in run_all()] == [("eu", [1, 3]), ("us", [2])]
+
+
+def test_an_instance_of_another_shard_is_refused(shards):
+    with pytest.raises(ShardError, match="its Note is from the database 'db_us'"):
+        typed.using(backend="eu").collect([Note.objects.using("db_us").create()])
+
+
+def test_each_value_is_checked_against_the_classes_of_its_own_call(db):
+    typed.collect([Change(Kind.ADDED)])
+    typed.collect([Change(Kind.REMOVED)])
+    older = CollectedCall.objects.latest("id")
+    older.payload["types"]["kwargs"]["items"][2][1]["day"] = "int"
+    older.payload["kwargs"]["items"][0]["day"] = 7
+    older.save()
+    with pytest.raises(PayloadError, match="day"):
+        run_all()
 
 
 def test_a_task_with_collect_can_be_pickled():

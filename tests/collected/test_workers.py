@@ -102,6 +102,21 @@ def test_a_project_that_collects_nothing_runs_no_statement_for_it(world, nothing
     assert {text.split()[1] for text in statements if "dhara_collected" in text} == {"dhara:has_held"}
 
 
+def test_a_worker_looks_less_often_while_that_is_slow(world, monkeypatch):
+    times, original = [], world.database._execute
+
+    def execute(raw, statement, run_statement):
+        if "dhara:collected_groups" in statement:
+            times.append(world.now)
+            world.scheduler.sleep(1)
+        return original(raw, statement, run_statement)
+
+    monkeypatch.setattr(world.database, "_execute", execute)
+    world.start()
+    world.run_until(lambda: len(times) == 2)
+    assert times[1] - times[0] == pytest.approx(6, abs=0.1)
+
+
 def test_a_deploy_check_finds_the_calls_of_a_removed_function(db):
     reindex.collect(1, [1])
     assert not compare(sql.on("default"), "default", task_backends["default"].settings).mismatches

@@ -19,8 +19,9 @@ from django_dhara import schedules, task
 from django_dhara.admin import task_action
 from django_dhara.errors import OtherTransaction
 from django_dhara.events import topics
-from django_dhara.models import Event, Schedule, Step, Task
+from django_dhara.models import CollectedCall, Event, Schedule, Step, Task
 from django_dhara.testing import run_all
+from tests.app.collecting import reindex
 from tests.app.models import Note
 from tests.app.tasks import add
 from tests.support.mail import backend, send
@@ -71,6 +72,7 @@ CALLS = {
     "enqueue": lambda _: add.enqueue(1),
     "key": lambda _: add.using(idempotency_key="k").enqueue(1),
     "unique": lambda _: add.using(unique=dhara.Unique(compare="none")).enqueue(1),
+    "collect": lambda _: reindex.collect(1, [1]),
     "bulk": lambda _: dhara.enqueue_many([add.bind(1), add.bind(2)]),
     "chain": lambda _: dhara.chain(add.bind(1), add.bind(2)),
     "batch": lambda _: dhara.batch([add.bind(1)], then=add.bind(2)),
@@ -87,7 +89,7 @@ WITH_TABLES = {
 
 
 def counts():
-    return [model.objects.count() for model in (Task, Event, Schedule, Step)]
+    return [model.objects.count() for model in (CollectedCall, Task, Event, Schedule, Step)]
 
 
 @pytest.mark.quick

@@ -42,6 +42,12 @@ pytestmark = pytest.mark.usefixtures("db")
 
 DAY = 86_400
 KEYED = Limit(5, per="key", name="paused-steps")
+OWN_RATE = Rate(1, DAY, name="own-rate")
+
+
+@task(takes_context=True, limits=OWN_RATE)
+def rated(context, key):
+    return _bodies[key](context)
 
 
 @task(takes_context=True, limits=KEYED)
@@ -315,6 +321,15 @@ def test_take_uses_the_token_of_the_claim_once_if_its_task_was_held():
     run = claim()
     run.claim.line = f"{rate.name}\n"
     assert (isinstance(call(run).exception, TimeoutError), notes()) == (True, ["taken"])
+
+
+def test_take_does_not_use_the_token_of_the_tasks_own_rate():
+    enqueue(lambda context: OWN_RATE.take(timeout=0), rated)
+    OWN_RATE.take()
+    Row.objects.update(state="PENDING")
+    run = claim()
+    run.claim.line = f"{OWN_RATE.name}\n"
+    assert isinstance(call(run).exception, TimeoutError)
 
 
 def test_a_task_that_is_held_for_a_rate_does_not_hold_the_others_of_its_function():
