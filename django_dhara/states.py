@@ -203,8 +203,8 @@ class Snoozed:
     step: str | None = None
     #: True if the run has done work before that step, and stored it.
     has_progressed: bool = field(default=False, compare=False, repr=False)
-    #: If the task is HELD until a rate has a token: its new limit keys, which include that of the rate.
-    held_by: str | None = field(default=None, repr=False)
+    #: The task's new limit keys, if it now waits for a rate or no longer does. An empty string means none.
+    limit_keys: str | None = field(default=None, repr=False)
     verb = "snooze"
 
 

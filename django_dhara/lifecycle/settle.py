@@ -120,8 +120,10 @@ held AS MATERIALIZED (
 settled AS (
     UPDATE dhara_task AS task
     SET state = CASE WHEN held.next <> 'PENDING' THEN held.next
-                     WHEN held.has_line THEN 'HELD' ELSE {WAITING_STATE} END,
-        line = CASE WHEN held.has_line THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
+                     WHEN NOT held.has_line THEN {WAITING_STATE}
+                     WHEN held.verb = 'snooze' AND held.message = '' THEN 'PENDING' ELSE 'HELD' END,
+        line = CASE WHEN NOT held.has_line THEN task.line WHEN held.verb = 'snooze' THEN nullif(held.message, '')
+                    ELSE coalesce(nullif(held.message, ''), task.line, '') END,
         reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END,
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
@@ -268,7 +270,7 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
         case HandedBack():
             delay = outcome.delay or None
         case _:
-            verb, delay, line = outcome.verb, outcome.delay, outcome.held_by
+            verb, delay, line = outcome.verb, outcome.delay, outcome.limit_keys
             return ending.id, ending.lease, verb, ending.seconds, seconds_ago, delay, None, None, line, None, None
     error_columns = (error.class_path, error.message, error.traceback, error.fingerprint) if error else (None,) * 4
     return ending.id, ending.lease, outcome.verb, ending.seconds, seconds_ago, delay, None, *error_columns

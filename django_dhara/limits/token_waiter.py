@@ -98,7 +98,7 @@ class Waiter:
         own_seconds = (needed - 1) / state.per_second
         opens_in = max(state.opens_in, (needed - state.tokens) / state.per_second)
         horizon = max(AHEAD_SECONDS, AHEAD_TOKENS / state.per_second)
-        run_time_left = _seconds_left_in_run()
+        run_time_left = seconds_left_in_run()
         max_wait = min(timeout, run_time_left)
         within = min(horizon * self._factor + own_seconds, max_wait)
         self.token = self._take_spare(max_wait) or reserve(
@@ -156,7 +156,7 @@ def _random_factor() -> float:
     return jitter.uniform(1, 2)
 
 
-def _seconds_left_in_run() -> float:
+def seconds_left_in_run() -> float:
     """Return the seconds until the current run's next timeout, or 0 if it has timed out. A token that is due after that
     would be wasted."""
     run = current_run.get()

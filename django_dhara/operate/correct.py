@@ -152,6 +152,8 @@ def _save(task: LockedTask, new_row: Row, new: StoredCall, changed: list[str], b
         options[corrections.KEY], values = corrections.add_entry(entries, old, new, changed, by, now)
     if changed and options.pop(stored_options.REPLACE_KEY, None) and new_row.replaces and new_row.twin_key:
         options[stored_options.REPLACE_KEY] = new_row.twin_key.hex()
+    if stored_options.collected_argument(metadata) in changed:
+        options.pop(stored_options.LEFT_OUT, None)
     derived = {
         stored_options.OBJECTS: list_objects(new_row.encoded),
         stored_options.LAYOUT: stored_options.layout(new_row.metadata),

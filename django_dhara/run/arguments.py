@@ -47,7 +47,10 @@ def _restore_collected(run: Run, name: str) -> list[Any]:
         return existing
     is_shorter = missing > (stored_options.read(claim.metadata, stored_options.LEFT_OUT) or 0)
     if is_shorter and (claim.has_steps or claim.checkpoint):  # they may refer to positions in the list
-        raise InstanceMissing("The row of a collected value was deleted after the task had stored its progress.")
+        raise Discard(
+            "The row of a collected value was deleted after the task had stored its progress. Retry it as a new task, "
+            "which leaves that value out, but repeats the steps for the others."
+        )
     if not existing:
         raise Cancel("All collected values refer to deleted rows.")
     if is_shorter and run.task and run.task.takes_context:

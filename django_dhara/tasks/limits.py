@@ -26,6 +26,7 @@ from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import Cancel, DharaError, Retry, Snooze, SoftTimeout, TaskTimeout, exception_chain
+from django_dhara.tasks import registry
 from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
@@ -49,6 +50,8 @@ class AnyLimit(LimitOption):
             raise ValueError(f"per must be the name of an argument, or a callable that returns the key, not {per!r}.")
         self.number, self.per = number, per
         self.name = check_text(name, "name", max_length=MAX_NAME_LENGTH) if name else ""
+        if name and per is not None:
+            registry.key_names[self.name] = self.per_name
 
     def __repr__(self) -> str:
         options = [f"{name}={value!r}" for name, value in vars(self).items() if value and name != "number"]

@@ -32,6 +32,8 @@ followers: dict[tuple[str, str], dict[str, Task]] = {}
 limited: dict[str, Task] = {}
 #: The breakers among their limits, by name.
 breakers: dict[str, AnyLimit] = {}
+#: The `per` of each named limit, including the rates that no task declares.
+key_names: dict[str, str] = {}
 #: The paths of the tasks that only Dhara itself enqueues. The API and the admin do not offer them.
 internal: set[str] = set()
 #: Maps each alias to the task's current name.

@@ -141,7 +141,10 @@ def is_secret_key(limit_name: str, value: str = "") -> bool:
         return True
     registry.try_discover()
     tasks = list(registry.limited.values())
-    return any(_reads_secret(task, limit.per) for task in tasks for limit in task.limits if limit.name == limit_name)
+    uses = [_reads_secret(task, limit.per) for task in tasks for limit in task.limits if limit.name == limit_name]
+    if not uses and limit_name in registry.key_names:  # a rate for `take()` or `each()`
+        return is_secret_anywhere(registry.key_names[limit_name])
+    return any(uses)
 
 
 def _reads_secret(task: DjangoTask, per: Any) -> bool:

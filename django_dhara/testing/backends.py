@@ -174,8 +174,14 @@ class MemoryBackend(QueueBackend):
 
     def store_collected(self, call: NewCall) -> None:
         _follow_test_case()
-        due_at = timezone.now() + call.wait
-        _collected.setdefault(self.alias, []).extend(KeptCall(call, *part, due_at) for part in call.parts)
+        calls, due_at = _collected.setdefault(self.alias, []), timezone.now() + call.wait
+
+        def forget() -> None:
+            calls[:] = [kept for kept in calls if kept.call is not call]
+
+        with self.atomic() as block:
+            calls.extend(KeptCall(call, *part, due_at) for part in call.parts)
+            block.undo.callback(forget)
 
     def record_left_out(self, task: UUID, lease: int, number: int) -> None:
         entry = self.memory.find(task)

@@ -14,7 +14,7 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 
-from django_dhara import Collect, Limit, Unique, task
+from django_dhara import Collect, Limit, Unique, cancel, revive, task
 from django_dhara.compat import InvalidTask, task_backends, task_enqueued
 from django_dhara.errors import ArgumentsError, PayloadError, PayloadTooLarge, PayloadTypeError, ShardError
 from django_dhara.hooks import Hook
@@ -64,9 +64,9 @@ def test_a_task_gets_exactly_size_values_while_there_are_more(configure):
     for ids in [0, 1, 2], [3, 4, 5], list(range(6, 18)):
         reindex.collect(1, ids)
     assert returned(leave_waiting=True) == [(1, list(range(start, start + 5))) for start in (0, 5, 10)]
-    assert returned(leave_waiting=True) == returned(at=5) == []
+    assert returned(leave_waiting=True) == returned(at=1800) == []
     reindex.collect(1, [18])
-    assert returned(at=10) == [(1, [15, 16, 17, 18])]
+    assert returned(at=3600) == [(1, [15, 16, 17, 18])]
 
 
 def test_the_spelling_of_a_call_does_not_change_its_group(configure):
@@ -210,7 +210,7 @@ def test_a_list_does_not_shrink_under_the_steps_that_are_numbered_by_it(configur
     collecting.delete_in_steps.collect([Note.objects.create() for _ in range(3)])
     [result] = run_all(raise_errors=False)
     assert (result.state, Note.objects.count()) == ("DEAD", 2)
-    assert "make the parameter a primary key" in result.errors[-1].traceback
+    assert "Retry it as a new task" in result.errors[-1].traceback
 
 
 def test_steps_go_on_without_a_value_that_was_deleted_before_they_began(configure):
@@ -244,6 +244,22 @@ def test_a_retry_that_would_repeat_values_gets_a_warning(configure, is_distinct)
     assert kinds == ([] if is_distinct else ["enqueued_before_failure"])
 
 
+def test_a_step_that_rolls_back_takes_its_values_with_it(configure):
+    collecting.collect_in_a_failing_step.enqueue()
+    assert returned(include_scheduled=True)[1:] == [(1, [7])]
+
+
+def test_a_correction_forgets_how_many_values_were_left_out(db):
+    notes = [Note.objects.create(text=text) for text in "abc"]
+    collecting.read_in_steps.collect(notes)
+    notes[0].delete()
+    result = run_one(replay=True)
+    cancel(result)
+    assert "left_out" in Task.objects.get().metadata["dhara.options"]
+    revive(result, arguments={"notes": notes[1:]})
+    assert "left_out" not in Task.objects.get().metadata["dhara.options"]
+
+
 def test_assertions_see_collected_values_without_closing_their_group(configure):
     assert_not_enqueued(reindex)
     reindex.collect(1, [1])
@@ -258,6 +274,11 @@ def test_assertions_see_collected_values_without_closing_their_group(configure):
     assert_not_enqueued(reindex, 2, [1])
     reindex.collect(1, [3])
     assert returned() == [(1, [1, 2, 3])]
+
+
+def test_an_assertion_finds_values_in_several_tasks(configure):
+    reindex.collect(1, list(range(7)))
+    assert len(assert_enqueued(reindex, 1, list(range(7)))) == 2
 
 
 def test_running_other_queues_or_no_time_leaves_a_group_open(configure):

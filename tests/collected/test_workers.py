@@ -18,7 +18,8 @@ from django_dhara.metrics.queue import QueueFamilies
 from django_dhara.models import CollectedCall, Task
 from django_dhara.stats.compatibility import compare
 from django_dhara.tasks import registry
-from tests.app.collecting import in_order, reindex
+from tests.app.collecting import in_order
+from tests.app.collecting import reindex_soon as reindex
 from tests.support.admin import a_client, shown
 from tests.support.api import Api, a_secret
 from tests.support.stepped.world import MINUTE, world  # noqa: F401

@@ -15,7 +15,7 @@ from django.db import OperationalError, transaction
 from django_dhara import Breaker, Limit, Rate, task
 from django_dhara.errors import SoftTimeout
 from django_dhara.lifecycle.current import current_run
-from django_dhara.limits import rate_tokens
+from django_dhara.limits import rate_tokens, token_waiter
 from django_dhara.models import LimitKey
 from django_dhara.tasks import limits as limit_options
 from django_dhara.testing import assert_throttles, run_one
@@ -133,6 +133,15 @@ def test_a_cost_above_the_burst_needs_a_full_bucket_and_the_next_call_waits_for_
         rate.take(timeout=490 * HOUR)
     key = LimitKey.objects.get()
     assert (reserved(), key.kept_until - key.counted_at > timedelta(hours=500)) == (490, True)
+
+
+def test_a_caller_behind_a_high_cost_notices_a_new_rate():
+    rate = Rate(1, HOUR, name="raised")
+    rate.take(cost=100)
+    delays = rate_tokens.waits("default", rate, rate.name, None)
+    assert next(delays) <= token_waiter.BACK_OFF_SECONDS
+    LimitKey.objects.update(tokens=None)
+    assert list(delays) == []
 
 
 def test_a_cost_of_zero_needs_no_token():

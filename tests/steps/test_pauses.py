@@ -207,6 +207,29 @@ def test_the_token_of_the_claim_pays_for_a_row():
     assert (sizes, round(LimitKey.objects.get().tokens), row(result).state) == ([1, 1], 0, "HELD")
 
 
+@pytest.mark.parametrize("function", [scripted, limited])
+def test_a_task_needs_no_token_once_its_paced_step_is_done(function):
+    def body(context):
+        paced(rate, [])(context)
+        context.sleep("nap", DAY)
+
+    books()
+    limits.pause(rate := a_rate())
+    result = enqueue(body, function)
+    before = row(result).state, row(result).line
+    run_all(replay=False), limits.resume(rate), run_all(replay=False)
+    assert (row(result).state, row(result).line, row(result).lease) == (*before, 2)
+
+
+def test_the_key_of_a_rate_is_hidden_if_it_is_a_secret(admin_client):
+    books()
+    limits.pause(rate := a_rate(per="api_key"))
+    result = enqueue(paced(rate, [], rate_key="sk-0123456789"))
+    run_all()
+    page = shown(admin_client.get(reverse("admin:dhara_task_change", args=[result.id])))
+    assert ("is paused" in page, "sk-0123456789" in page) == (True, False)
+
+
 def test_unused_tokens_are_returned_and_the_end_needs_none():
     rate = a_rate(1, DAY, burst=10)
     books(5)
@@ -283,10 +306,9 @@ def takes_in_transaction(rate, block=transaction.atomic, **options):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("function", "block"), [(scripted, transaction.atomic), (atomic_task, nullcontext)])
-def test_a_task_without_steps_rolls_back_and_is_held_for_a_paused_rate(function, block):
+def test_an_atomic_task_rolls_back_and_is_held_for_a_paused_rate():
     limits.pause(rate := a_rate())
-    result = enqueue(takes_in_transaction(rate, block), function)
+    result = enqueue(takes_in_transaction(rate, nullcontext), atomic_task)
     work()
     assert (row(result).state, row(result).failures, notes()) == ("HELD", 0, [])
     limits.resume(rate), run_all()
@@ -295,11 +317,10 @@ def test_a_task_without_steps_rolls_back_and_is_held_for_a_paused_rate(function,
 
 def test_a_task_without_steps_fails_instead_of_repeating_its_work_in_silence():
     def body(context):
-        takes_in_transaction(rate)(context)
-        limits.pause(rate)
+        note("written")()
         takes_in_transaction(rate)(context)
 
-    rate = a_rate()
+    limits.pause(rate := a_rate())
     result = enqueue(body)
     assert isinstance(run_next().exception, TimeoutError)
     assert (row(result).failures, notes()) == (1, ["written"])
@@ -334,9 +355,7 @@ def test_take_does_not_use_the_token_of_the_tasks_own_rate():
 
 def test_a_task_that_is_held_for_a_rate_does_not_hold_the_others_of_its_function():
     limits.pause(rate := a_rate())
-    held = enqueue(takes_in_transaction(rate), limited)
-    LimitRow.objects.all().delete()
-    run_all()
+    held = enqueue(lambda context: None, limited)
     rate_tokens.declare("default", rate)
     Row.objects.update(
         state="HELD", line=f"{KEYED.name}\ta\n{rate.name}\n", finished_at=None, run_at=row(held).enqueued_at
@@ -376,7 +395,8 @@ def test_a_pause_ends_a_wait_that_has_begun_in_a_transaction(monkeypatch):
     assert sleeps == [rate_tokens.POLL_SECONDS] * 3
 
 
-def test_outside_a_transaction_take_waits_until_just_before_the_timeout(monkeypatch):
+@pytest.mark.parametrize("options", [{"timeout": DAY}, {"timeout": 2 * DAY, "soft_timeout": DAY}])
+def test_outside_a_transaction_take_waits_until_just_before_the_timeout(monkeypatch, options):
     def sleep(seconds):
         note("slept")()
         assert len(notes()) == 1
@@ -384,7 +404,7 @@ def test_outside_a_transaction_take_waits_until_just_before_the_timeout(monkeypa
 
     monkeypatch.setattr(limit_options, "time", SimpleNamespace(sleep=sleep))
     limits.pause(rate := a_rate())
-    result = enqueue(lambda context: context.step("take", rate.take), timeout=DAY)
+    result = enqueue(lambda context: context.step("take", rate.take), **options)
     work()
     assert (row(result).state, row(result).failures, notes()) == ("HELD", 0, ["slept"])
 

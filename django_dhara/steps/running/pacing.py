@@ -29,7 +29,7 @@ class Pacing:
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
         #: The task's new limit keys, if the run has ended to wait for a rate.
-        self.held_by: str | None = None
+        self._held_by: str | None = None
         #: The backend, rate and key of a pause that the run has passed in a transaction, and has yet to wait for.
         self.passed_pause: tuple[str, Rate, str] | None = None
 
@@ -57,13 +57,20 @@ class Pacing:
         if not steps.may_pause:
             self.passed_pause = (alias, rate, key) if steps.active else None
             return bool(steps.active)
-        # Otherwise, the function starts again from its beginning, and would repeat the work of its earlier tokens.
-        is_repeatable = steps.active or steps.settings.is_atomic
-        if alias == steps.settings.alias and (is_repeatable or not steps.run.taken_keys):
+        if not (steps.active or steps.settings.is_atomic):  # the function would repeat what it has committed
+            return False
+        if alias == steps.settings.alias:
             self._hold(rate, key)
-        if is_repeatable:
-            raise steps.decision.refuse(Suspended(RECHECK_SECONDS, steps.active or ""))
-        return False
+        raise steps.decision.refuse(Suspended(RECHECK_SECONDS, steps.active or ""))
+
+    def new_line(self) -> str | None:
+        """Return the task's limit keys for its next run, if they change. Its later steps need no token of a rate."""
+        run, own_names = self._steps.run, {limit.name for limit in getattr(self._steps.settings.task, "limits", ())}
+        old_keys = keys.split_line(run.claim.line or "")
+        used_keys = {key for key in run.taken_keys.intersection(old_keys) if keys.split_key(key)[0] not in own_names}
+        if self._held_by or not used_keys:
+            return self._held_by
+        return "".join(f"{key}\n" for key in old_keys if key not in used_keys)
 
     def wait_for_passed_pause(self) -> None:
         while self.passed_pause and rate_tokens.is_paused(*self.passed_pause):
@@ -80,5 +87,5 @@ class Pacing:
         steps.decision.raise_if_decided()
         rate_tokens.declare(steps.settings.alias, rate)  # claims must know it, and its row may have been pruned
         limits = getattr(steps.settings.task, "limits", None) or ()
-        self.held_by = keys.with_key(steps.run.claim.line or "", limits, key)
+        self._held_by = keys.with_key(steps.run.claim.line or "", limits, key)
         raise steps.decision.refuse(Suspended(0.0, steps.active or ""))
