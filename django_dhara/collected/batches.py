@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from django_dhara.collected.values import Value, join_values, split_list
-from django_dhara.encoding import notes, objects, payload, stored_options
+from django_dhara.collected.values import Value, comparable, join_values, split_list
+from django_dhara.encoding import objects, payload, stored_options
 from django_dhara.encoding.jsonb import compact
 
 
@@ -44,9 +44,7 @@ class Batch:
 
     def add(self, value: Value) -> bool:
         """Add a value, or drop it as a duplicate. Return False if it does not fit."""
-        identity = (
-            json.dumps((value.plain, notes.outline(value.note)), sort_keys=True) if self.first.is_distinct else ""
-        )
+        identity = json.dumps(comparable(*value), sort_keys=True) if self.first.is_distinct else ""
         if not (identity and identity in self._identities):
             length = len(compact(value.plain).encode()) + 1
             if self.values and (len(self.values) == self.first.size or length > self.room):

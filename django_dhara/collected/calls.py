@@ -10,11 +10,12 @@ from hashlib import blake2b
 from typing import Any
 
 from django_dhara import hooks, locales
+from django_dhara.collected.values import comparable
 from django_dhara.compat import InvalidTask
 from django_dhara.conf import Options
 from django_dhara.database.sql import chunks
 from django_dhara.durations import to_seconds
-from django_dhara.encoding import notes, stored_options
+from django_dhara.encoding import stored_options
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import Encoded
 from django_dhara.errors import ArgumentsError, PayloadError, PayloadTooLarge
@@ -126,7 +127,7 @@ def _is_same(value: object, default: object) -> bool:
 def _hash_group(row: Row, option: Collect, names: list[str]) -> str:
     encoded, task = row.encoded, row.task
     types = encoded.types.kwargs if encoded.types else {}
-    arguments = {name: (encoded.kwargs[name], notes.outline(types.get(name))) for name in {*names, option.argument}}
+    arguments = {name: comparable(encoded.kwargs[name], types.get(name)) for name in {*names, option.argument}}
     options = task.backend, task.queue_name, int(task.priority), row.max_attempts, row.timeout, row.line
     shared = row.function, arguments, options, json.loads(row.metadata or "{}"), option.size, option.distinct
     return blake2b(json.dumps(shared, sort_keys=True).encode(), digest_size=16).hexdigest()

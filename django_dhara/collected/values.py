@@ -22,6 +22,11 @@ class Value(NamedTuple):
     note: Note
 
 
+def comparable(plain: Any, note: Note) -> list[Any]:
+    """Return JSON that is equal for equal values of the same types, whatever the order of their keys."""
+    return [plain, notes.outline(note), "tuple" in notes.parts_of(note)]  # an outline treats a tuple as a list
+
+
 def split_list(plain: list[Any], note: Note) -> list[Value]:
     match note:
         case ["classes", inner, records]:

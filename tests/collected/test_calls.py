@@ -76,7 +76,9 @@ def test_the_spelling_of_a_call_does_not_change_its_group(configure):
     assert returned() == [({"a": 1, "b": 2}, [1, 2, 3])]
 
 
-@pytest.mark.parametrize(("first", "second"), [(1, "1"), (1, True), (1, 1.0), (UUID(int=1), str(UUID(int=1)))])
+@pytest.mark.parametrize(
+    ("first", "second"), [(1, "1"), (1, True), (1, 1.0), ((1,), [1]), (UUID(int=1), str(UUID(int=1)))]
+)
 def test_arguments_of_other_types_are_other_groups(configure, first, second):
     reindex.collect(first, [1])
     reindex.collect(second, [2])

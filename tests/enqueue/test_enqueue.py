@@ -72,6 +72,7 @@ from django_dhara.signals import task_committed
 from django_dhara.states import State
 from django_dhara.tasks import task
 from django_dhara.testing import run_all
+from tests.app.collecting import reindex
 from tests.app.limited import sync
 from tests.app.models import Note
 from tests.app.tasks import add
@@ -1047,6 +1048,7 @@ def test_missing_tables_raise_an_error_that_suggests_migrate(db):
                 cursor.execute(f"ALTER TABLE {model._meta.db_table} RENAME TO moved_{model._meta.db_table}")
     calls = [
         *(result.refresh, partial(result.wait, 0), partial(add.get_result, result.id)),
+        partial(reindex.collect, 1, [1]),
         *(flow.counts, flow.cancel, flow.revive, flow.delete),
         *(partial(each.enqueue, 1) for each in (add, keyed("k"), sync, add.using(after=result))),
         *(partial(each, result) for each in (cancel, revive, run_now, progress_url, testing.steps_of)),
