@@ -81,7 +81,7 @@ def test_the_values_of_a_removed_function_become_a_task_that_is_reported(world, 
     world.run(1)
     reindex.collect(1, [1])
     CollectedCall.objects.update(function="tests.app.collecting.removed")
-    world.run_until(Task.objects.exists, within=15)
+    assert world.run_until(Task.objects.exists) < 15
     world.run(12 * MINUTE, step=5)
     result = task_backends["default"].get_result(str(Task.objects.get().id))
     assert [warning.kind for warning in result.warnings] == ["function_unknown"]
@@ -92,7 +92,7 @@ def test_the_values_of_a_renamed_function_run_under_its_alias(world, monkeypatch
     reindex.collect(1, [1])
     CollectedCall.objects.update(function="search.old")
     world.start()
-    world.run_until(lambda: completed() == [[1]], within=12)
+    assert world.run_until(lambda: completed() == [[1]]) < 12
 
 
 def test_a_project_that_collects_nothing_runs_no_statement_for_it(world, nothing_is_declared, monkeypatch):

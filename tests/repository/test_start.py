@@ -25,8 +25,8 @@ AT_START = {
     "stored_options tracebacks typed",
     "flows": "groups inputs operations tally",
     "mail": "checks options",
-    "models": "alerts bounds events flows limits logs records retention schedules statistics steps tasks unique "
-    "workers",
+    "models": "alerts bounds collected events flows limits logs records retention schedules statistics steps tasks "
+    "unique workers",
     "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery instances "
     "options parameters registry results routing scopes shards static_types",
     "telemetry": "counters log_lines log_receivers optimizations task_warnings tracing",
