@@ -19,6 +19,7 @@ from django_dhara.durations import jitter
 from django_dhara.limits import rate_tokens
 from django_dhara.models import Task
 from django_dhara.run.connections import isolation
+from django_dhara.stats import survey
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines, log_receivers
 
@@ -92,6 +93,7 @@ def _nothing_is_remembered(monkeypatch):
     monkeypatch.setattr(log_lines, "_throttle", throttle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS))
     for name in "_failure_throttle", "_dead_task_throttle":
         monkeypatch.setattr(log_receivers, name, throttle(*[log_receivers.SAME_FAILURE_SECONDS] * 2))
+    monkeypatch.setattr(survey, "MIN_DEAD_ROWS", 10**12)  # an earlier test's dead rows would add queries
     caches = notify._last_sent_at, rate_tokens._declared_at, failover.primaries, failover._ranks
     log_receivers._shown_errors.clear()
     for cache in *caches, probes._cache._results, probes._cache_without_shards._results:
