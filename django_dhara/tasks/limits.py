@@ -155,7 +155,8 @@ class Rate(AnyLimit):
             timeout: seconds or a timedelta. If None, wait indefinitely.
 
         Raises:
-            TimeoutError: no token will be available within `timeout`.
+            TimeoutError: no token will be available within `timeout`, or the rate is paused and a transaction is open.
+                A step or an atomic task is usually held instead.
         """
         with closing(self._token_delays(key, cost, timeout, backend)) as delays:
             for seconds in delays:

@@ -20,7 +20,7 @@ def read(stop_at, go, books):
     Book.objects.filter(pk__in=keys).update(reads=F("reads") + 1)
     while stop_at in keys and not Path(go).exists():
         Path(f"{go}.waits").touch()
-        time.sleep(0.01)
+        time.sleep(0.01)  # until the test creates the file
 
 
 @task(takes_context=True, limits=SHELVES)

@@ -70,7 +70,7 @@ def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object
 
 
 def _check_rate(name: str, rate: object, value: object) -> str:
-    """Return the rate's limit key, or an empty string if there is no rate."""
+    """Validate `rate` and `rate_key`, and return their limit key. Without a rate, the key is empty."""
     if rate is None and value is None:
         return ""
     if not isinstance(rate, Rate):

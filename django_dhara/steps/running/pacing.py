@@ -49,9 +49,9 @@ class Pacing:
             steps.stop_if_needed()
 
     def meet_pause(self, alias: str, rate: Rate, key: str) -> bool:
-        """Deal with a paused rate for which `take()` cannot wait. Usually this ends the run, and its transaction.
+        """End the run of a step or an atomic task, because `take()` cannot wait for a paused rate.
 
-        Return True if the run cannot restart, and so goes on to the end of its step. Return False if it must fail.
+        Return True if the run cannot restart, and so finishes its step. Return False if the run must not end here.
         """
         steps = self._steps
         if not steps.may_pause:
