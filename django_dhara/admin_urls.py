@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from django.urls import NoReverseMatch, reverse
 
-from django_dhara.tasks.backends import database_aliases
+from django_dhara.tasks.backends import configured_databases, database_aliases
 
 if TYPE_CHECKING:
     from django_dhara.stats import AttentionItem
@@ -36,41 +36,30 @@ def query_params(alias: str) -> dict[str, str]:
     return {PARAMETER: alias} if len(database_aliases()) > 1 else {}
 
 
+def backend_params(alias: str, backend: str) -> dict[str, str]:
+    """Return the query parameter that selects a backend's tasks, unless it is the only backend of its database."""
+    has_others = any(database == alias and name != backend for name, database in configured_databases())
+    return {"backend": backend} if has_others else {}
+
+
 class AdminUrls:
     """Builds URLs for one database, on the named admin site or the default one."""
 
     def __init__(self, alias: str, site: str | None = None) -> None:
         #: The overview has hundreds of links to the same few pages.
         self._page_url = cache(partial(admin_url, site))
-        self._database_params = query_params(alias)
+        self._alias, self._database_params = alias, query_params(alias)
+
+    def page(self, view: str, *arguments: Any, **filters: str) -> str:
+        """Return the URL of a page, or "" if the site does not have it. Empty filters are left out."""
+        parameters = {name: value for name, value in filters.items() if value}
+        return with_query(self._page_url(view, *arguments), parameters | self._database_params)
 
     def overview(self) -> str:
-        return self._build_url("overview_changelist", {})
+        return self.page("overview_changelist")
 
-    def tasks(self, **filters: str) -> str:
-        return self._build_url("task_changelist", filters)
-
-    def ready(self, **filters: str) -> str:
-        """Return the URL of the list of ready tasks."""
-        return self.tasks(**{"is": "ready"}, **filters)
-
-    def dead(self, **filters: str) -> str:
-        return self._build_url("task_dead", filters)
-
-    def queues(self) -> str:
-        return self._build_url("queue_changelist", {})
-
-    def workers(self, **filters: str) -> str:
-        return self._build_url("worker_changelist", filters)
-
-    def worker(self, id_: Any) -> str:
-        return self._build_url("worker_change", {}, id_)
-
-    def range(self, key: str) -> str:
-        return f"?{urlencode({'range': key, **self._database_params})}"
-
-    def _build_url(self, view: str, filters: dict[str, str], *arguments: Any) -> str:
-        return with_query(self._page_url(view, *arguments), filters | self._database_params)
+    def tasks(self, backend: str = "", **filters: str) -> str:
+        return self.page("task_changelist", **filters, **backend_params(self._alias, backend) if backend else {})
 
     def of(self, item: AttentionItem) -> tuple[str, str]:
         """Return the URL and title of the page where the user can deal with a problem listed on the overview."""
@@ -78,5 +67,5 @@ class AdminUrls:
 
         if (page := TYPES[item.kind].page) is None:
             return "", ""
-        filters = {name: value for name, value in page.filters(item).items() if value}
-        return self._build_url(page.view, filters), str(page.title)
+        build = self.tasks if page.view == "task_changelist" else partial(self.page, page.view)
+        return build(**page.filters(item)), str(page.title)

@@ -26,6 +26,15 @@ from django_dhara.admin.text import format_name, format_number, visible
 MAX_ROWS = 10_000
 #: The number of rows on one page of a `MemoryList`.
 ROWS_PER_PAGE = 100
+#: What an empty list says, by the name of its model. Other lists say it in their templates.
+_NEXT_STEPS = {
+    "worker": gettext_lazy(
+        "No worker is running. Start one with “manage.py dhara_worker”. Earlier ones are under All."
+    ),
+    "schedule": gettext_lazy("There are no schedules. Add one here, or declare one in code and start a worker."),
+    "token": gettext_lazy("There are no tokens. Add one to give a program access to the HTTP API."),
+    "bulkchange": gettext_lazy("There are no bulk changes. To start one, apply an action to all tasks of a search."),
+}
 
 
 class Choice(NamedTuple):
@@ -90,6 +99,10 @@ class ListControls:
     @property
     def is_narrowed(self) -> bool:
         return any(name not in ("o", databases.PARAMETER) for name in self._query())
+
+    @property
+    def next_step(self) -> str:
+        return str(_NEXT_STEPS[self.opts.model_name])
 
     @property
     def all(self) -> str:

@@ -114,6 +114,9 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
             "in_line": format_number(in_line) + "+" * is_capped,
             "awaiting": format_capped_count(counts.awaiting, COUNT_LIMIT),
         }
+    # The table of limits and the problems count these as held too.
+    if counts and counts.in_line > in_line and not is_capped:
+        yield _("Under limits or pauses, including tasks that are not due: %s") % format_number(counts.in_line)
     if history:
         total = history.total
         yield _("Runs %(rate)s/min  Failed %(failed)s  Latency %(wait)s, p95 %(waits)s  Run %(run)s, p95 %(runs)s") % {
@@ -161,10 +164,9 @@ def _format_span(span: timedelta) -> str:
 
 def _queue_table(overview: Overview) -> list[str]:
     backlogs = {backlog.queue: backlog for backlog in overview.waiting or ()}
-    run_stats = overview.past.queues if overview.past else {}
     rows = []
-    for queue in _sort_by_runs({**dict.fromkeys(backlogs, Tally()), **run_stats}):
-        backlog, tally = backlogs.get(queue, stats.QueueBacklog("", queue)), run_stats.get(queue, Tally())
+    for queue, tally in overview.queues.items():
+        backlog = backlogs.get(queue, stats.QueueBacklog("", queue))
         ready = format_capped_count(backlog.ready, DEPTH_LIMIT) if backlog.is_capped else format_number(backlog.ready)
         state = _("paused") if backlog.paused_at else _format_age(overview, backlog.ready_since)
         rows.append([truncate_name(queue), ready, state, *_run_stat_cells(tally, overview)])

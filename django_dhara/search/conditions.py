@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial, reduce
 from operator import and_, or_
@@ -29,9 +29,9 @@ from django.db.models.lookups import (
 from django_dhara.access import redaction
 from django_dhara.access.stored_secrets import shows_key, shows_part
 from django_dhara.encoding.user_text import JSON_WORDS
-from django_dhara.models import RunLog, Worker
+from django_dhara.models import Attempt, RunLog, Worker
 from django_dhara.models.logs import WARNING_KIND
-from django_dhara.models.tasks import OBJECTS
+from django_dhara.models.tasks import HAS_FAILED, OBJECTS
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.state_words import Pending, shown_state
@@ -47,6 +47,7 @@ MAX_WORKERS = 1000
 #: The number of attempts as shown in the task list: failed and lost runs, plus the current or successful run.
 ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETED"), then=1), default=0)
 
+IS_FAILING = Q(RawSQL(HAS_FAILED, (), BooleanField()))  # noqa: S611 - a constant
 _IS_CONDITIONS = {
     "ready": Q(state=State.PENDING, run_at__lte=Now()),
     "scheduled": Q(state=State.PENDING, run_at__gt=Now()),
@@ -54,6 +55,8 @@ _IS_CONDITIONS = {
     "suspect": Q(state=State.PENDING, lost__gt=0),
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
+    "failing": IS_FAILING,
+    "dead_letter": Q(state=State.DEAD) & ~Q(error_fingerprint__startswith=RESOLVED),
 }
 #: The filters for the `is:` values that match HELD tasks.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
@@ -88,12 +91,42 @@ def conditions(search: Search, alias: str, now: datetime) -> Q:
         alias: the database in which to look up workers by name.
         now: the reference point for relative times such as "2h".
     """
-    return reduce(and_, (_term_condition(term, alias, now) for term in search.terms), Q())
+
+    def match_term(term: Term) -> Q:
+        if term.field == "warned_after":
+            condition = _has_row_in(find_warnings_of(search, [term], now))
+        elif term.field == "failed_after":
+            condition = _has_row_in(Attempt.objects.filter(ended_at__gte=parse_moment(term.texts[0], now)))
+        else:
+            condition = reduce(or_, (_value_condition(term.field, value, alias, now) for value in term.values))
+        return ~condition if term.negated else condition
+
+    def match_phrase(terms: Sequence[Term]) -> Q:
+        """`ship Ann Lee` is three terms, or the term `ship` and the value "Ann Lee", or a single value."""
+        joined = [[_join(terms)], [terms[0], _join(terms[1:])]] if terms[1:] else []
+        return reduce(or_, (reduce(and_, map(match_term, each)) for each in [terms, *joined[: len(terms) - 1]]))
+
+    return reduce(and_, map(match_phrase, _split_phrases(search.terms)), Q())
 
 
-def _term_condition(term: Term, alias: str, now: datetime) -> Q:
-    condition = reduce(or_, (_value_condition(term.field, value, alias, now) for value in term.values))
-    return ~condition if term.negated else condition
+def _split_phrases(terms: Iterable[Term]) -> list[list[Term]]:
+    """Group the terms that may be one value with spaces, as in `Ann Lee` or `name=Ann Lee`."""
+    phrases: list[list[Term]] = []
+    for term in terms:
+        if phrases and term.field == TEXT and _is_word(term) and _is_word(phrases[-1][0]):
+            phrases[-1].append(term)
+        else:
+            phrases.append([term])
+    return phrases
+
+
+def _is_word(term: Term) -> bool:
+    is_plain = not (term.negated or term.values[1:] or term.values[0].exact)
+    return is_plain and (term.field == TEXT or term.field.startswith(PAYLOAD))
+
+
+def _join(terms: Sequence[Term]) -> Term:
+    return Term(terms[0].field, (language.Value(" ".join(term.texts[0] for term in terms), exact=True),))
 
 
 def _value_condition(field: str, value: language.Value, alias: str, now: datetime) -> Q:
@@ -109,6 +142,10 @@ def _value_condition(field: str, value: language.Value, alias: str, now: datetim
     if field.startswith(PAYLOAD):
         return _match_argument(field.removeprefix(PAYLOAD).split("."), value)
     return _CONDITIONS.get(field, partial(_match_column, field))(value)
+
+
+def _has_row_in(rows: QuerySet[Any]) -> Q:
+    return Q(Exists(rows.filter(task_id=OuterRef("id"))))
 
 
 def _match_state(state: str) -> Q:
@@ -212,6 +249,12 @@ def find_warnings(kinds: Collection[str]) -> QuerySet[RunLog]:
     return warnings if "any" in kinds else warnings.alias(kind=kind).filter(kind__in=kinds)
 
 
+def find_warnings_of(search: Search, since: Iterable[Term], now: datetime) -> QuerySet[RunLog]:
+    """Return the warnings of the kinds that the search asks for, which are newer than these `warned_after` terms."""
+    warnings = find_warnings(next((term.texts for term in search.of("warning")), ["any"]))
+    return warnings.filter(*(Q(claimed_at__gte=parse_moment(term.texts[0], now)) for term in since))
+
+
 def _match_function(value: language.Value) -> Q:
     plain = Q(function=value.text) | Q(function__endswith=f".{value.text}")
     return _match_name("function", value, plain, pattern=r"(^|\.){}$")
@@ -256,7 +299,7 @@ _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     "is": lambda value: _IS_CONDITIONS[value.text],
     "function": _match_function,
     "error": _match_error,
-    "warning": lambda value: Q(Exists(find_warnings([value.text]).filter(task_id=OuterRef("id")))),
+    "warning": lambda value: _has_row_in(find_warnings([value.text])),
     "fingerprint": _match_fingerprint,
     "key": _match_key,
     "priority": lambda value: _match_number(F("priority"), value.text),

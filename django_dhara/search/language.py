@@ -2,8 +2,8 @@
 
 A task must match all terms. A term is a field, a colon and one or more values (`state:dead,canceled`), or a bare word,
 which matches the start of an id, part of a function's path or the value of an argument. A leading minus negates a term.
-Quoted values must match exactly. Invalid input is never ignored: the error shows where the mistake is and how to
-correct it.
+Quoted values must match exactly. Consecutive words also match an argument whose value is those words. Invalid input is
+never ignored: the error shows where the mistake is and how to correct it.
 """
 
 from __future__ import annotations
@@ -298,6 +298,8 @@ FIELDS: Mapping[str, Field] = {
     "before": Field(_check_time, "before:2026-11-30", gettext_lazy("enqueued before")),
     "finished_after": Field(_check_time, "finished_after:30m", gettext_lazy("ended after")),
     "finished_before": Field(_check_time, "finished_before:14:00", gettext_lazy("ended before")),
+    "failed_after": Field(_check_time, "failed_after:1h", gettext_lazy("had a failed or lost run after")),
+    "warned_after": Field(_check_time, "warned_after:1h", gettext_lazy("got a warning after")),
     "priority": Field(
         _check_number, "priority:>=10", gettext_lazy("a number, a comparison (<, <=, >, >=), or a range (1..5)")
     ),
@@ -311,7 +313,7 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy(
             "ready, scheduled, retrying, suspect (was running when a worker died), late (its lease expired), "
             "stopping, held, awaiting (waiting for other tasks), in_line (held by a limit), waiting (at a sleep, a "
-            "message or a call)"
+            "message or a call), failing (unfinished after an error), dead_letter"
         ),
     ),
     "waits": Field(_check_text, "waits:paid", gettext_lazy("the name of the sleep, message or call that it waits at")),
@@ -331,7 +333,7 @@ FIELDS: Mapping[str, Field] = {
         gettext_lazy("an argument, by name or position; dots lead to nested values; order_id=42 works, too"),
     ),
 }
-_TIME_FIELDS = {"after", "before", "finished_after", "finished_before"}
+_TIME_FIELDS = {"after", "before", "finished_after", "finished_before", "failed_after", "warned_after"}
 
 
 def parse(text: str, *, is_kept: bool = False) -> Search:
@@ -351,7 +353,7 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     problems: list[SearchProblem] = []
     for word in _split_words(text):
         term = _parse_term(word, problems)
-        if term and term not in terms:
+        if term and (term.field == TEXT or term not in terms):  # a value with spaces may repeat a word
             terms.append(term)
     if len(terms) > MAX_TERMS:
         problems.append(SearchProblem(0, "", _("A search can have at most %s terms.") % MAX_TERMS))

@@ -117,7 +117,7 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
     source = choose_source(search, alias, now)
     start = _parse_cursor(cursor, source) if cursor else _Cursor()
     condition = conditions(remaining_terms(search, source), alias, now)
-    if source.gathered and search.reads_arguments and not cursor:
+    if source.gathered and source.key == "id" and search.reads_arguments and not cursor:
         return _run_with_time_limit(alias, search, lambda window: _read_counted_page(alias, source, condition, size))
     return _run_with_time_limit(alias, search, lambda window: _read_page(alias, source, condition, start, size, window))
 
@@ -164,7 +164,7 @@ def _read_counted_page(alias: str, source: Source, condition: Q, size: int) -> P
         older=str(_Cursor(rows[-1][:1])) if total > size else "",
         newer="",
         looked=_scan_extent(source, None, 0, is_full=total > size),
-        total=total,
+        total=None if source.is_partial else total,
     )
 
 
@@ -193,7 +193,7 @@ def _adjacent_position(position: _Key, step: int) -> _Key:
 
 def _scan_extent(source: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
     if source.gathered:
-        return ScanExtent(complete=not is_full, rows=MAX_SMALL_SOURCE_ROWS, until=None)
+        return ScanExtent(complete=not (is_full or source.is_partial), rows=MAX_SMALL_SOURCE_ROWS, until=None)
     if end is None:
         return ScanExtent(complete=not is_full, rows=window, until=None)
     return ScanExtent(complete=False, rows=window, until=time_from_id(end[0]) if source.key == "id" else end[0])
@@ -235,7 +235,7 @@ def count(
     def count_window(window: int) -> MatchCount:
         number = _count_in_window(alias, source, condition, start, most + 1, window)
         end = None if number > most else _window_end(source, start, window)
-        more = number > most or end is not None
+        more = number > most or end is not None or source.is_partial
         extent = _scan_extent(source, end, window, is_full=number > most)
         return MatchCount(min(number, most), more, _estimate(alias, search, now) if number > most else None, extent)
 

@@ -8,19 +8,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Literal
+from typing import Any, Literal
 from uuid import UUID
 
-from django.db.models import BooleanField, F, Func, Q, Subquery
+from django.db.models import BooleanField, F, Func, Q, QuerySet, Subquery
 from django.db.models.expressions import RawSQL
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
-from django_dhara.models import REJOINED, Task, TaskQuerySet
+from django_dhara.database.times import to_utc
+from django_dhara.models import REJOINED, Attempt, Task, TaskQuerySet
 from django_dhara.search.conditions import (
     HELD_KINDS,
-    find_warnings,
+    IS_FAILING,
+    conditions,
+    find_warnings_of,
     find_worker_ids,
     id_range,
     looks_like_id,
@@ -64,6 +67,8 @@ class Source:
     gathered: bool = False
     #: Whether all rows are known to be in one of the requested states.
     of_states: bool = False
+    #: Whether other rows could match too, although no cursor leads to them.
+    is_partial: bool = False
 
 
 def resolve_ids(search: Search, alias: str) -> Search:
@@ -98,8 +103,9 @@ def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = Fa
         _source_by_key(search, tasks, alias)
         or _source_by_parent(search, tasks)
         or _source_by_object(search, tasks)
-        or _source_by_warning(search, tasks)
+        or _source_by_warning(search, tasks, now)
         or _source_by_state(search, tasks, alias, now, by_id=by_id)
+        or _source_by_failed_runs(search, tasks, now, may_be_partial=not by_id)
         or Source((_filter_by_id_range(search, tasks, now),))
     )
 
@@ -160,41 +166,113 @@ def _source_by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
 
 def _source_by_object(search: Search, tasks: TaskQuerySet) -> Source | None:
     terms = search.of("object")
-    source = _source_if_small((tasks.filter(match_objects(*terms[0].texts)),)) if terms else None
-    return source and replace(source, of_states=False)
+    return _source_if_small((tasks.filter(match_objects(*terms[0].texts)),), of_states=False) if terms else None
 
 
-def _source_by_warning(search: Search, tasks: TaskQuerySet) -> Source | None:
-    if not (terms := search.of("warning")):
+def _source_by_warning(search: Search, tasks: TaskQuerySet, now: datetime) -> Source | None:
+    if not (search.of("warning") or search.of("warned_after")):
         return None
-    # With IN instead of an array, the planner might walk through all tasks.
-    ids = Subquery(find_warnings(terms[0].texts).values("task_id"), template="ANY (ARRAY(%(subquery)s))")
-    is_listed = Func(F("id"), ids, arg_joiner=" = ", template="%(expressions)s", output_field=BooleanField())
-    source = _source_if_small((tasks.filter(is_listed),))
-    return source and replace(source, of_states=False)
+    ids = find_warnings_of(search, search.of("warned_after")[:1], now).values("task_id")
+    return _source_if_small((tasks.filter(_id_in(ids)),), of_states=False)
+
+
+def _id_in(*id_lists: QuerySet[Any, Any]) -> Func:
+    """With IN instead of an array, the planner might walk through all tasks."""
+    arrays = [Subquery(ids, template="ARRAY(%(subquery)s)") for ids in id_lists]
+    any_id = Func(*arrays, arg_joiner=" || ", template="ANY (%(expressions)s)")
+    return Func(F("id"), any_id, arg_joiner=" = ", template="%(expressions)s", output_field=BooleanField())
+
+
+def _source_by_failed_runs(
+    search: Search, tasks: TaskQuerySet, now: datetime, *, may_be_partial: bool
+) -> Source | None:
+    """Return the tasks of the newest failed runs, because no index leads from a time to its runs.
+
+    If those do not go back far enough, add the dead and the failing tasks of the function that is asked for.
+    """
+    if not (terms := search.of("failed_after")):
+        return None
+    runs, limit = Attempt.objects.using(tasks.db).order_by("-id"), MAX_SMALL_SOURCE_ROWS // 2
+    first_unread = runs.values_list("ended_at", flat=True)[limit : limit + 1].first()
+    is_partial = first_unread is not None and to_utc(first_unread) >= parse_moment(terms[0].texts[0], now)
+    if is_partial and not may_be_partial:
+        return None
+    others = [_dead_tasks(search, tasks), _failing_tasks(search, tasks)] if is_partial else []
+    ids = _id_in(runs.values("task_id")[:limit], *(each.values("id")[:limit] for each in others))
+    return Source((tasks.filter(ids),), gathered=True, is_partial=is_partial)
 
 
 def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *, by_id: bool) -> Source | None:
     states = _possible_states(search)
+    if _asks_for(search, "failing"):
+        return _source_of_unfinished(search, (_failing_tasks(search, tasks),), now, of_states=False)
     if states == {State.RUNNING}:
         return _source_if_small((_running_tasks(search, tasks, alias),))
     if states and states <= set(QUEUED):
         pending_querysets = _pending_querysets(search, tasks) if State.PENDING in states else ()
         held_querysets = _held_querysets(search, tasks) if State.HELD in states else ()
-        return _source_if_small((*pending_querysets, *held_querysets)) if pending_querysets or held_querysets else None
+        return _source_of_unfinished(search, (*pending_querysets, *held_querysets), now, of_states=True)
     if len(states) == 1 and states < set(FINAL):
-        finished_tasks = _filter_by_finish_time(
-            search, tasks.filter(state=states.pop(), finished_at__isnull=False), now
-        )
-        if by_id:
-            return _source_if_small((finished_tasks.order_by("finished_at"),))
-        return Source((finished_tasks,), "finished_at", of_states=True)
+        return _source_of_finished(search, tasks, states.pop(), now, by_id=by_id)
     return None
+
+
+def _source_of_unfinished(
+    search: Search, parts: tuple[TaskQuerySet, ...], now: datetime, *, of_states: bool
+) -> Source | None:
+    """Return these rows if they are few, or else those of them that match the cheap terms.
+
+    If those are still too many, scan the table from the newest of them, so that a backlog cannot fill the first page.
+    """
+    if not parts:
+        return None
+    if source := _source_if_small(parts, of_states=of_states):
+        return source
+    alias, terms = parts[0].db, [term for term in search.terms if term.field in ("state", "is", "function", "backend")]
+    parts = tuple(part.filter(conditions(Search(tuple(terms)), alias, now)) for part in parts)
+    if source := _source_if_small(parts):
+        return source
+    try:
+        with time_limit(alias, TIMEOUT_SECONDS, jit="off"):
+            ids = [id_ for part in parts for id_ in part.order_by("-id").values_list("id", flat=True)[:1]]
+    except TooSlow:
+        return None
+    rows = _filter_by_id_range(search, Task.objects.using(alias), now)
+    return Source((rows.filter(id__lte=max(ids)),)) if ids else None
+
+
+def _source_of_finished(
+    search: Search, tasks: TaskQuerySet, state: State, now: datetime, *, by_id: bool
+) -> Source | None:
+    tasks = _filter_by_finish_time(search, tasks.filter(state=state, finished_at__isnull=False), now)
+    if state == State.DEAD and _exact_functions(search) and (source := _source_if_small((_dead_tasks(search, tasks),))):
+        return replace(source, key="id" if by_id else "finished_at")
+    if by_id:
+        return _source_if_small((tasks.order_by("finished_at"),))
+    return Source((tasks,), "finished_at", of_states=True)
+
+
+def _dead_tasks(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
+    return tasks.filter(*_exact_functions(search), state=State.DEAD).order_by("backend", "function")
+
+
+def _failing_tasks(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
+    return tasks.filter(IS_FAILING, *_exact_functions(search)).order_by("backend", "function")
+
+
+def _exact_functions(search: Search) -> list[Q]:
+    return [Q(function__in=term.texts) for term in search.of("function") if all(value.exact for value in term.values)]
+
+
+def _asks_for(search: Search, kind: str) -> bool:
+    return any(term.texts == [kind] for term in search.of("is"))
 
 
 #: The states that each value of `is:` and each tab implies. Values that are not listed imply PENDING.
 _IMPLIED_STATES: dict[str, tuple[State, ...]] = {
     **dict.fromkeys(("late", "stopping"), (State.RUNNING,)),
+    "failing": (*QUEUED, State.RUNNING),
+    "dead_letter": (State.DEAD,),
     **dict.fromkeys(HELD_KINDS, (State.HELD,)),
     **dict.fromkeys(("retrying", "waiting", *NOT_DUE), QUEUED),
     **{state: (state,) for state in State},
@@ -210,7 +288,7 @@ def _possible_states(search: Search) -> set[State]:
     return states
 
 
-def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
+def _source_if_small(parts: tuple[TaskQuerySet, ...], *, of_states: bool = True) -> Source | None:
     """Return a source that is read in full, or None if there are too many rows for that."""
     try:
         with time_limit(parts[0].db, TIMEOUT_SECONDS, **USE_INDEXES):
@@ -218,7 +296,7 @@ def _source_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
                 return None
     except TooSlow:
         return None
-    return Source(parts, gathered=True, of_states=True)
+    return Source(parts, gathered=True, of_states=of_states)
 
 
 def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
@@ -237,10 +315,10 @@ def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySe
     The indexes cover ready tasks, scheduled tasks and tasks with a lost run.
     """
     pending_tasks = _filter_by_queue(search, tasks.pending())
-    return (
-        pending_tasks.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
-        pending_tasks.suspects().order_by("backend", "-priority", "run_at", "id"),
-    )
+    suspects = pending_tasks.suspects().order_by("backend", "-priority", "run_at", "id")
+    if _asks_for(search, "suspect"):
+        return (suspects,)
+    return pending_tasks.trusted().order_by("backend", "queue", "priority", "run_at", "id"), suspects
 
 
 def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:

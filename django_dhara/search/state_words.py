@@ -43,7 +43,10 @@ def state_label(state: str) -> str:
 
 
 #: The values that the `is:` field accepts.
-KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "held", "awaiting", "in_line", "waiting")
+KINDS = (
+    *("ready", "scheduled", "retrying", "suspect", "late", "stopping", "held", "awaiting", "in_line", "waiting"),
+    *("failing", "dead_letter"),
+)
 STATES = tuple(state.lower() for state in (*State.values, *Pending.values))
 
 #: The names that Django and other task queues use for task states. If a search contains one of these names, the error

@@ -27,6 +27,11 @@ def parse_moment(text: str, now: datetime) -> datetime:
         raise ValueError("the time is too far in the past or future") from error
 
 
+def format_moment(moment: datetime) -> str:
+    """Format a time for a search, rounded down to the second. A link with it means the same when it is opened later."""
+    return f"{to_utc(moment):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def parse_duration_seconds(text: str) -> float:
     """Parse a duration such as 90s, 2h or 1d12h, and return it in seconds.
 

@@ -16,6 +16,7 @@ from uuid import UUID
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.database.times import to_utc
+from django_dhara.search.times import format_moment
 from django_dhara.stats import summaries
 from django_dhara.stats.record import COUNTED
 from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
@@ -69,6 +70,8 @@ class History:
     #: The counts for each worker, without histograms. They cover only about the last hour, because older rows do not
     #: record the worker.
     workers: dict[UUID, Tally]
+    #: When the first step of the range began.
+    since: datetime
 
     @property
     def total(self) -> Tally:
@@ -81,6 +84,11 @@ class History:
     @property
     def functions(self) -> dict[str, Tally]:
         return self._group_by(1)
+
+    @property
+    def failed_search(self) -> str:
+        """The search for the tasks whose failed runs are counted."""
+        return f"failed_after:{format_moment(self.since)}"
 
     @property
     def seconds(self) -> float:
@@ -124,7 +132,8 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     for (queue, function), tally in pairs.items():
         stored.pairs.setdefault((queue, function), Tally()).add(tally)
     by_worker = {worker: tally for (worker,), tally in workers.items()}
-    return History(range_, window.ends, window.points(stored.points), dict(sorted(stored.pairs.items())), by_worker)
+    by_pair = dict(sorted(stored.pairs.items()))
+    return History(range_, window.ends, window.points(stored.points), by_pair, by_worker, window.since)
 
 
 _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
@@ -136,7 +145,7 @@ def recent_history(alias: str, backend: str | None) -> History:
         filters = {"backend": backend, "queue": None, "function": None, "worker": None}
         window = _Window.now(execute, RANGES["5m"], filters)
         [pairs] = _read_tallies(execute, window, (("queue", "function"),))
-    return History(window.range, window.ends, [], dict(sorted(pairs.items())), {})
+    return History(window.range, window.ends, [], dict(sorted(pairs.items())), {}, window.since)
 
 
 def summarize_period(execute: Execute) -> bool:

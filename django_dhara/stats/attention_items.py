@@ -37,3 +37,5 @@ class AttentionItem:
     error_classes: tuple[str, ...] = ()
     #: True if it results from another critical problem, so that it needs no alert of its own.
     is_consequence: bool = False
+    #: Further search terms that select the tasks which the sentence counts.
+    search: str = ""

@@ -78,19 +78,25 @@ def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
     if (count := len(items) - MAX_LISTED) > 0:
         first_omitted = items[MAX_LISTED]
         sentence = TYPES[first_omitted.kind].describe_more(count) % count
-        yield replace(first_omitted, sentence=sentence, queue="", function="", number=count)
+        yield replace(first_omitted, sentence=sentence, queue="", function="", subject="", search="", number=count)
 
 
 _WORKERS = Page("worker_changelist", gettext_lazy("Workers"))
-_LIMITS = Page("limit_changelist", gettext_lazy("Limits"))
-_SCHEDULES = Page("schedule_changelist", gettext_lazy("Schedules"))
-_DEAD_TASKS = Page("task_dead", gettext_lazy("Dead tasks"), lambda item: {"function": item.function})
-_CHECK_HOST = gettext_lazy("Check its host. Other workers take over its tasks.")
+_LIMITS = Page("limit_changelist", gettext_lazy("Limits"), lambda item: {"q": item.subject})
+_SCHEDULES = Page("schedule_changelist", gettext_lazy("Schedules"), lambda item: {"q": item.function})
+_DEAD_TASKS = gettext_lazy("Dead tasks")
+_CHECK_HOST = gettext_lazy("Check its host and its log.")
 _CHECK_QUEUES = gettext_lazy("Check the workers' --queues and --exclude-queues.")
 _RESUME = gettext_lazy("Resume it if the pause is no longer needed.")
 
 
-def _tasks(title: StrOrPromise, filters: Callable[[AttentionItem], dict[str, str]]) -> Page:
+def _tasks(title: StrOrPromise, term: str, *, default: str = "") -> Page:
+    """Return the list of an item's tasks. `default` stands in for the search of an item that has none."""
+
+    def filters(item: AttentionItem) -> dict[str, str]:
+        search = f"{term} {item.search or default}".strip()
+        return {"q": search, "queue": item.queue, "function": item.function, "backend": item.backend}
+
     return Page("task_changelist", title, filters)
 
 
@@ -134,7 +140,7 @@ def _more_queues(count: int) -> str:
 
 
 BEHIND = ProblemType(
-    "behind", CRITICAL, _tasks(gettext_lazy("Ready tasks"), lambda item: {"is": "ready", "queue": item.queue}),
+    "behind", CRITICAL, _tasks(gettext_lazy("Ready tasks"), "is:ready"),
     needs=("waiting", "workers"), remedy=gettext_lazy("Add workers, or look for slow functions on the queue's page."),
     describe_end=endings.describe_queue, describe_more=_more_queues, hidden_by=("no_workers",),
 )  # fmt: skip
@@ -149,7 +155,8 @@ COLLECTED_OVERDUE = ProblemType(
     describe_more=_more_queues, hidden_by=("no_workers",),
 )  # fmt: skip
 PAUSED = ProblemType(
-    "paused", "warning", Page("queue_changelist", gettext_lazy("Queues")), needs=("waiting",), remedy=_RESUME,
+    "paused", "warning", Page("queue_changelist", gettext_lazy("Queues"), lambda item: {"status": "paused"}),
+    needs=("waiting",), remedy=_RESUME,
     describe_end=lambda ended: _("Queue %s was resumed.") % ended.name, describe_more=_more_queues,
 )  # fmt: skip
 
@@ -160,43 +167,35 @@ def _more_functions(count: int) -> str:
     return ngettext("%s more function is failing.", "%s more functions are failing.", count)
 
 
-def _warning_filters(item: AttentionItem) -> dict[str, str]:
-    return {"q": f"warning:{item.subject if item.function else 'any'}", "function": item.function}
-
-
 _READ_ERRORS = gettext_lazy("Read the errors of its tasks.")
 FAILING = ProblemType(
-    "failing", "warning",
-    _tasks(gettext_lazy("Failed tasks"), lambda item: {"function": item.function, "errors": "yes"}),
+    "failing", "warning", _tasks(gettext_lazy("Tasks of these runs"), "", default="error:any"),
     needs=("past", RECENT_HISTORY_SECTION, "errors"), remedy=_READ_ERRORS,
     describe_end=endings.describe_function, describe_more=_more_functions,
 )  # fmt: skip
 KEEPS_FAILING = ProblemType(
-    "keeps_failing", "warning",
-    _tasks(
-        gettext_lazy("Failed tasks"),
-        lambda item: {"function": item.function, "q": "state:pending,held,running error:any"},
-    ),
+    "keeps_failing", "warning", _tasks(gettext_lazy("Failed tasks"), "is:failing"),
     needs=("lasting",), remedy=_READ_ERRORS, describe_end=endings.describe_lasting_failures, continues="failing",
 )  # fmt: skip
 DEAD = ProblemType(
-    "dead", "warning", _DEAD_TASKS, needs=("died",),
+    "dead", "warning", _tasks(_DEAD_TASKS, "is:dead_letter"), needs=("died",),
     remedy=gettext_lazy("Fix the cause, and retry them."), describe_end=endings.describe_dead,
 )  # fmt: skip
 WARNED = ProblemType(
-    "warned", "warning", _tasks(gettext_lazy("Tasks with warnings"), _warning_filters), needs=("warnings",),
+    "warned", "warning", _tasks(gettext_lazy("Tasks with warnings"), "", default="warning:any"), needs=("warnings",),
     remedy=gettext_lazy("Read the warnings, and check the work of these tasks."),
     describe_end=lambda ended: _("No task of %(function)s has this warning from the last hour: %(title)s.")
     % {"function": ended.name, "title": describe_kind(ended.subject)},
 )  # fmt: skip
 SUSPECTS = ProblemType(
-    "suspects", "notice", _tasks(gettext_lazy("Suspect tasks"), lambda item: {"is": "suspect"}),
+    "suspects", "notice", _tasks(gettext_lazy("Suspect tasks"), "is:suspect"),
     needs=(STATUS_COUNTS_SECTION,), remedy=gettext_lazy("Investigate any task that is listed repeatedly."),
     describe_end=lambda ended: _("No pending task is suspected of killing a worker now."),
 )  # fmt: skip
 RETRIES = ProblemType(
-    "retries", "notice", _tasks(gettext_lazy("Retrying tasks"), lambda item: {"state": "RETRYING"}),
-    needs=("waiting",), describe_end=lambda ended: _("No task is retrying now."),
+    "retries", "notice", _tasks(gettext_lazy("Retrying tasks"), "state:retrying"),
+    needs=("waiting",), remedy=gettext_lazy("Read their errors if they keep failing."),
+    describe_end=lambda ended: _("No task is retrying now."),
 )  # fmt: skip
 
 # --------------------------------------------------------------------------------------------------------- held tasks
@@ -253,8 +252,7 @@ KEYS_PAUSED = ProblemType(
 )  # fmt: skip
 # A task that has died of an expected error blocks its flow too, but it is not on the page of dead letters.
 UPSTREAM_DEAD = ProblemType(
-    "upstream_dead", "warning", _tasks(_DEAD_TASKS.title, lambda item: {"function": item.function, "state": "DEAD"}),
-    needs=_HELD,
+    "upstream_dead", "warning", _tasks(_DEAD_TASKS, "state:dead"), needs=_HELD,
     describe_end=lambda ended: _("Dead tasks of %s no longer block any flow.") % ended.name, describe_more=_more_held,
 )  # fmt: skip
 
@@ -278,7 +276,8 @@ SCHEDULE_SKIPPING = ProblemType(
     describe_end=endings.describe_schedules, describe_more=_more_schedules,
 )  # fmt: skip
 SCHEDULE_DEAD = ProblemType(
-    "schedule_dead", "warning", _DEAD_TASKS, needs=("schedules",),
+    "schedule_dead", "warning", Page("task_dead", _DEAD_TASKS, lambda item: {"function": item.function}),
+    needs=("schedules",),
     describe_end=endings.describe_schedules, describe_more=_more_schedules,
 )  # fmt: skip
 SCHEDULE_MISSED = ProblemType(
@@ -286,7 +285,8 @@ SCHEDULE_MISSED = ProblemType(
     describe_end=endings.describe_schedules, describe_more=_more_schedules,
 )  # fmt: skip
 UNHEARD = ProblemType(
-    "unheard", "notice", Page("event_changelist", gettext_lazy("Events")), needs=("schedules",),
+    "unheard", "notice", Page("event_changelist", gettext_lazy("Events"), lambda item: {"q": item.subject}),
+    needs=("schedules",),
     describe_end=lambda ended: _("Topic %s no longer gets events that have no subscriber.") % ended.name,
     describe_more=lambda count: ngettext(
         "%s more topic has no subscriber.", "%s more topics have no subscriber.", count

@@ -9,7 +9,8 @@ module offers the facts that they need as functions that take `execute`, or as S
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -74,6 +75,13 @@ class StatusCounts(NamedTuple):
     #: a limit or a paused function.
     awaiting: int = 0
     in_line: int = 0
+    #: The running tasks of each queue. It is empty while the counts come from a survey.
+    running_by_queue: Mapping[str, int] = {}
+
+
+def ready_search(counts: StatusCounts | None) -> str:
+    """Return the term that a list of ready tasks needs to agree with the counts, which leave out suspects."""
+    return "-is:suspect" if counts and counts.suspects else ""
 
 
 def count_by_status(alias: str, backend: str | None) -> StatusCounts:
@@ -89,11 +97,13 @@ def count_by_status(alias: str, backend: str | None) -> StatusCounts:
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+        queues = Counter[str]()
         if found := survey.read(execute):
             ready, scheduled, running = _count_from_survey(alias, backend, found)
         else:
             ready, scheduled = _capped_count(tasks.ready().trusted()), _capped_count(tasks.scheduled().trusted())
-            running = _capped_count(tasks.running())
+            queues.update(tasks.running().order_by().values_list("queue", flat=True)[:COUNT_LIMIT])
+            running = queues.total()
         return StatusCounts(
             ready=ready,
             scheduled=scheduled,
@@ -102,6 +112,7 @@ def count_by_status(alias: str, backend: str | None) -> StatusCounts:
             dead=_capped_count(tasks.dead_letters().filter(finished_at__isnull=False)),
             awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT),
             in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count(),
+            running_by_queue=dict(queues),
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TypeVar
@@ -10,7 +10,7 @@ from typing import TypeVar
 from django_dhara.database import origin, sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import aggregates, current, failures, problems
-from django_dhara.stats.aggregates import RANGES, History, Range
+from django_dhara.stats.aggregates import RANGES, History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.catalog import RECENT_HISTORY_SECTION, STATUS_COUNTS_SECTION
 from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
@@ -54,6 +54,17 @@ class Overview:
     def slots(self) -> tuple[int, int]:
         """The number of busy slots and the total number of slots, across all running workers."""
         return sum(worker.busy for worker in self.alive), sum(worker.concurrency for worker in self.alive)
+
+    @property
+    def running_by_queue(self) -> Mapping[str, int]:
+        return self.status_counts.running_by_queue if self.status_counts else {}
+
+    @property
+    def queues(self) -> dict[str, Tally]:
+        """The statistics of each queue that has runs in the period or unfinished tasks, the busiest first."""
+        names = [*self.running_by_queue, *(backlog.queue for backlog in self.waiting or ())]
+        tallies = {name: Tally() for name in names} | (self.past.queues if self.past else {})
+        return dict(sorted(tallies.items(), key=lambda pair: (-pair[1].runs, pair[0])))
 
     @property
     def ready_since(self) -> datetime | None:

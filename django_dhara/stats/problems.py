@@ -17,6 +17,7 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.operate import fleet
 from django_dhara.search.state_words import Pending
+from django_dhara.search.times import format_moment
 from django_dhara.stats import breakers, catalog, failures, held_problems, schedules, throttled
 from django_dhara.stats.aggregates import RANGES, History, Range, Tally
 from django_dhara.stats.attention_items import CRITICAL, AttentionItem, Level
@@ -29,6 +30,7 @@ from django_dhara.stats.current import (
     StatusCounts,
     WorkerInfo,
     count_not_due,
+    ready_search,
 )
 from django_dhara.stats.rules import BROKEN_SHARE, FAILED_SHARE, failure_level, queue_problem
 from django_dhara.stats.warned import WarnedTasks
@@ -163,8 +165,8 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
             return catalog.PAUSED.item(message, queue.paused_at, level="notice", **fields)
         message = ngettext(
-            "Queue %(queue)s is paused, and %(number)s task is waiting.",
-            "Queue %(queue)s is paused, and %(number)s tasks are waiting.",
+            "Queue %(queue)s is paused, and %(number)s task is ready.",
+            "Queue %(queue)s is paused, and %(number)s tasks are ready.",
             queue.ready,
         )
         return catalog.PAUSED.item(message % names, queue.paused_at, **fields)
@@ -184,7 +186,8 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "span": format_duration(wait_seconds),
             "trend": _describe_trend(queue.queue, facts, wait_seconds),
         }
-        return _with_cause(catalog.BEHIND.item(message, queue.ready_since, **fields), facts)
+        search = ready_search(facts.status_counts)
+        return _with_cause(catalog.BEHIND.item(message, queue.ready_since, search=search, **fields), facts)
     return None
 
 
@@ -305,7 +308,7 @@ def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
     for failure in find_failures(facts):
         if not failure.has_recovered:
             message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) failed in %(range)s.")
-            yield _failure_item(failure, message, failure.level)
+            yield _failure_item(facts, failure, message, failure.level)
 
 
 def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
@@ -325,14 +328,14 @@ def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
                     "%(function)s failed in %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
                     "but most of those tasks have recovered or have asked for a retry."
                 )
-            yield _failure_item(failure, message, failure.level if _is_serious(failure) else "notice")
+            yield _failure_item(facts, failure, message, failure.level if _is_serious(failure) else "notice")
 
 
 def _is_serious(failure: Failure) -> bool:
     return failure.level != "notice" and not (failure.has_recovered and failure.recent.completed)
 
 
-def _failure_item(failure: Failure, sentence: str, level: Level) -> AttentionItem:
+def _failure_item(facts: Facts, failure: Failure, sentence: str, level: Level) -> AttentionItem:
     function, tally, recent = failure.function, failure.tally, failure.recent
     recent_counts = {"done": format_number(recent.failed), "of": format_number(recent.completed + recent.failed)}
     message = sentence % {
@@ -344,14 +347,15 @@ def _failure_item(failure: Failure, sentence: str, level: Level) -> AttentionIte
         "recent_failures": _("%(done)s of %(of)s") % recent_counts,
     }
     item = catalog.FAILING.item(message, tally.failing_since, level=level, function=function, number=tally.failed)
-    return _with_errors(item, failure.error_classes)
+    history = next(each for each in (facts.recent_history, facts.past) if each and each.range == failure.range)
+    return _with_errors(replace(item, search=history.failed_search), failure.error_classes)
 
 
 def _check_lasting_failures(facts: Facts) -> Iterator[AttentionItem]:
     listed = {failure.function for failure in find_failures(facts) if _is_serious(failure)}
     for function in sorted({each.function for each in facts.lasting or ()} - listed):
         groups = [each for each in facts.lasting or () if each.function == function]
-        number = sum(each.number for each in groups)
+        number, attempts = sum(each.number for each in groups), min(each.failures for each in groups)
         message = ngettext(
             "%(number)s task of %(function)s keeps failing. Failed attempts: %(failures)s.",
             "%(number)s tasks of %(function)s keep failing. Failed attempts of each: %(failures)s or more.",
@@ -359,9 +363,11 @@ def _check_lasting_failures(facts: Facts) -> Iterator[AttentionItem]:
         ) % {
             "number": format_number(number) + "+" * any(each.is_capped for each in groups),
             "function": isolate_name(function),
-            "failures": format_number(min(each.failures for each in groups)),
+            "failures": format_number(attempts),
         }
-        item = catalog.KEEPS_FAILING.item(message, None, function=function, number=number)
+        item = catalog.KEEPS_FAILING.item(
+            message, None, function=function, number=number, search=f"attempts:>={attempts}"
+        )
         yield _with_errors(item, [each.error_class for each in groups])
 
 
@@ -391,7 +397,9 @@ def _check_dead_tasks(facts: Facts, *, is_capped: bool = False) -> Iterator[Atte
         "named": function_list,
     }
     function = facts.died[0].function if len(facts.died) == 1 else ""
-    yield catalog.DEAD.item(message, min(group.first for group in facts.died), function=function, number=number)
+    first = min(group.first for group in facts.died)
+    search = f"finished_after:{format_moment(first)}"
+    yield catalog.DEAD.item(message, first, function=function, number=number, search=search)
 
 
 def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
@@ -408,7 +416,8 @@ def _check_warnings(facts: Facts) -> Iterator[AttentionItem]:
             "title": describe_kind(kind),
         }
         level: Level = "notice" if group.is_minor else "warning"
-        yield catalog.WARNED.item(message, first, level=level, function=function, number=number, subject=kind)
+        item = catalog.WARNED.item(message, first, level=level, function=function, number=number, subject=kind)
+        yield replace(item, search=f"warning:{kind} warned_after:{format_moment(first)}")
 
 
 def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:

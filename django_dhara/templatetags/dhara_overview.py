@@ -13,6 +13,18 @@ from django import template
 register = template.Library()
 
 
+@register.simple_block_tag(takes_context=True)
+def dhara_links(context: Any, content: str) -> str:
+    """Show the content without the links that the user may not open."""
+    from django.contrib import admin
+
+    from django_dhara.admin import links
+
+    view = getattr(context.request.resolver_match, "func", None)
+    site = context.get("dhara_site") or getattr(getattr(view, "model_admin", view), "admin_site", admin.site)
+    return links.remove_forbidden(context.request, site, content)
+
+
 @register.inclusion_tag("admin/dhara/navigation.html", takes_context=True)
 def dhara_navigation(context: Any) -> dict[str, Any]:
     """Show a tab for each section that the user may see."""

@@ -118,6 +118,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "letters": result,
             "groups": [self._group_row(request, group, result.now) for group in listed.result_list],
             "summary": _format_summary(result),
+            "failing": links.task_list_url(self.admin_site.name, alias, q="is:retrying"),
             "more": result.number - len(result.groups),
             "max_counted": format_number(grouping.MAX_COUNTED),
             "function": visible(function) if function else "",

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
 from django.db import Error
 from django.http import HttpRequest
@@ -17,11 +18,11 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara import stats
 from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import charts
-from django_dhara.admin.links import Links
 from django_dhara.admin.lists import database_choices
 from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name, relative_time_html
+from django_dhara.admin_urls import AdminUrls
 from django_dhara.database.sql import is_not_migrated
 from django_dhara.humanize import (
     NAME_BEGINS,
@@ -40,8 +41,9 @@ from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
 from django_dhara.stats.attention_items import CRITICAL
+from django_dhara.stats.catalog import TYPES
 from django_dhara.stats.collected import format_total
-from django_dhara.stats.current import count_due_in_line, count_not_due
+from django_dhara.stats.current import count_due_in_line, count_not_due, ready_search
 from django_dhara.tasks.shards import database_of
 
 _LABELS = {
@@ -61,27 +63,30 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
         return {"is_shown": False}
     if unsupported_database := databases.unsupported(request):
         return {"is_shown": False, "unsupported": unsupported_database}
-    links, time_range = Links(request), stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
+    alias = databases.selected_alias(request)
+    time_range = stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
+    range_urls = {key: f"?{urlencode({'range': key, **databases.query_params(alias)})}" for key in stats.RANGES}
     context: dict[str, Any] = {
         "is_shown": True,
-        "ranges": [(_LABELS[key], links.range(key), key == time_range.name) for key in stats.RANGES],
+        "ranges": [(_LABELS[key], url, key == time_range.name) for key, url in range_urls.items()],
         "refresh": _REFRESH[time_range.name],
-        "database": databases.selected_alias(request),
+        "database": alias,
         "databases": database_choices(request, range=time_range.name),
     }
     if readings := shard_table.read_shards():
-        context["shards"] = shard_table.build_table(readings, context["database"], time_range.name)
-        if trouble := shard_table.trouble_of(context["database"], readings):
+        context["shards"] = shard_table.build_table(readings, alias, time_range.name)
+        if trouble := shard_table.trouble_of(alias, readings):
             unmigrated = {database_of(shard) for shard, reading in readings.items() if reading.is_not_migrated}
-            return {**context, "trouble": trouble, "is_not_migrated": context["database"] in unmigrated}
+            return {**context, "trouble": trouble, "is_not_migrated": alias in unmigrated}
     try:
-        overview = stats.overview(databases.selected_alias(request), None, time_range)
+        overview = stats.overview(alias, None, time_range)
     except Error as error:
         return {**context, "trouble": type(error).__name__, "is_not_migrated": is_not_migrated(error)}
+    links = AdminUrls(alias, getattr(request, "current_app", None))
     return {**context, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
 
 
-def _content_context(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
+def _content_context(overview: Overview, links: AdminUrls, *, may_see_workers: bool) -> dict[str, Any]:
     history = overview.past
     charted = history and graphs.trim_start(history)
     chart_list = graphs.build_charts(charted) if charted else []
@@ -92,7 +97,7 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
         "is_slow": bool(overview.slow),
         "hides_sessions": overview.hides_sessions,
         "main_cards": [*_main_cards(overview, overview.status_counts, links)] if overview.status_counts else [],
-        "minor_cards": [*_minor_cards(overview, links, may_see_workers=may_see_workers)],
+        "minor_cards": [*_minor_cards(overview, links)],
         "history_cards": [*_history_cards(history, links)] if history else [],
         "charts": chart_list,
         "hatch": charts.HATCH,
@@ -101,7 +106,7 @@ def _content_context(overview: Overview, links: Links, *, may_see_workers: bool)
     }
 
 
-def _attention_items(overview: Overview, links: Links) -> Iterator[dict[str, Any]]:
+def _attention_items(overview: Overview, links: AdminUrls) -> Iterator[dict[str, Any]]:
     """Yield the items of the "Needs attention" list."""
     pauses = [item for item in overview.attention if item.kind == "paused"]
     authors = audit.find_authors(
@@ -123,6 +128,7 @@ def _attention_items(overview: Overview, links: Links) -> Iterator[dict[str, Any
             "badge": badges[item.level],
             "sentence": sentence_to_html(item.sentence),
             "since": _describe_start(start, overview.now, author) if start else "",
+            "remedy": TYPES[item.kind].remedy,
             "url": url,
             "link_text": link_text,
         }
@@ -158,7 +164,7 @@ class Card(NamedTuple):
     kind: str = ""
 
 
-def _main_cards(overview: Overview, counts: stats.StatusCounts, links: Links) -> Iterator[Card]:
+def _main_cards(overview: Overview, counts: stats.StatusCounts, links: AdminUrls) -> Iterator[Card]:
     """Yield the figures that say whether work is piling up, being done, or failing."""
     yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
     busy_slots, total_slots = map(format_number, overview.slots)
@@ -171,33 +177,38 @@ def _main_cards(overview: Overview, counts: stats.StatusCounts, links: Links) ->
     detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
     dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
     kind = "critical" if any(item.kind == "dead" for item in overview.attention) else ""
-    yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.dead(), kind)
+    yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.page("task_dead"), kind)
 
 
-def _minor_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
+def _minor_cards(overview: Overview, links: AdminUrls) -> Iterator[Card]:
     if overview.workers is not None:
-        url = links.workers() if may_see_workers else ""
+        has_late = any(worker.status == "late" for worker in overview.workers)
+        url = links.page("worker_changelist", status="live" if has_late else "")
         yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), url)
     if overview.waiting is not None:
         for state, (count, is_capped) in count_not_due(overview.waiting).items():
             if count or state != Pending.WAITING:
                 yield Card(state_label(state), format_number(count) + "+" * is_capped, "", links.tasks(state=state))
         if collected := format_total(queue.collected for queue in overview.waiting):
-            yield Card(_("Collected values"), collected, _("not in a task yet"), "")
+            queues_url = links.page("queue_changelist")
+            by_queue = format_html('<a href="{}" data-dhara-optional>{}</a>', queues_url, _("By queue"))
+            detail = format_html("{} {}", _("Waiting to be combined into tasks."), by_queue if queues_url else "")
+            yield Card(_("Collected values"), collected, detail, "")
     if counts := overview.status_counts:
         yield from _held_card(counts, overview.waiting or (), links)
 
 
-def _ready_card(overview: Overview, number: str, links: Links) -> Card:
+def _ready_card(overview: Overview, number: str, links: AdminUrls) -> Card:
     ready_since = overview.ready_since
     wait_seconds = (overview.now - ready_since).total_seconds() if ready_since else 0.0
     detail = (
         _("oldest %s") % format_duration(max(round(wait_seconds), 0)) if ready_since else _idle_ready_detail(overview)
     )
-    return Card(_("Ready"), number, detail, links.ready(), "critical" if wait_seconds >= 60 else "")
+    url = links.tasks(**{"is": "ready"}, q=ready_search(overview.status_counts))
+    return Card(_("Ready"), number, detail, url, "critical" if wait_seconds >= 60 else "")
 
 
-def _held_card(counts: stats.StatusCounts, queues: Sequence[stats.QueueBacklog], links: Links) -> Iterator[Card]:
+def _held_card(counts: stats.StatusCounts, queues: Sequence[stats.QueueBacklog], links: AdminUrls) -> Iterator[Card]:
     in_line, is_capped = count_due_in_line(counts, queues)
     parts = (
         (_("%s waiting for other tasks"), counts.awaiting, counts.awaiting >= COUNT_LIMIT),
@@ -225,7 +236,7 @@ def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:
     return ", ".join(text % counts[status] for status, text in labels.items() if counts[status])
 
 
-def _history_cards(history: History, links: Links) -> Iterator[Card]:
+def _history_cards(history: History, links: AdminUrls) -> Iterator[Card]:
     total = history.total
     per_minute = total.runs / max(history.seconds, 1) * 60
     runs_text = _("%s runs") % format_number(total.runs)
@@ -234,14 +245,16 @@ def _history_cards(history: History, links: Links) -> Iterator[Card]:
             "runs": runs_text,
             "number": format_number(charted),
         }
-    yield Card(_("Throughput"), _("%s/min") % format_rate(per_minute), runs_text, links.tasks())
+    yield Card(_("Throughput"), _("%s/min") % format_rate(per_minute), runs_text, "")
     failed_text = _("%(failed)s of %(runs)s runs") % {
         "failed": format_number(total.failed),
         "runs": format_number(charted),
     }
     failure_rate = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
     kind = "critical" if total.failure_share >= 0.1 else ""
-    yield Card(_("Failed"), failure_rate, failed_text, links.tasks(errors="yes"), kind)
+    yield Card(
+        _("Failed"), failure_rate, failed_text, links.tasks(q=history.failed_search) if total.failed else "", kind
+    )
     for label, get_percentile in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = f"p95 {format_short_time(get_percentile(0.95))}".replace(" ", NO_BREAK)
         yield Card(label, format_short_time(get_percentile(0.5)), detail if total.runs else "", "")

@@ -10,12 +10,14 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.links import Links, link_or_text
+from django_dhara.admin.links import link_or_text
 from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format_name, worker_name
 from django_dhara.admin.worker_pages.profile import worker_badge
-from django_dhara.humanize import format_capped_count, format_number, format_rate, format_short_time
+from django_dhara.admin_urls import AdminUrls
+from django_dhara.humanize import format_number, format_rate, format_short_time
 from django_dhara.operate.fleet import is_unhealthy
-from django_dhara.stats import DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
+from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
+from django_dhara.stats.current import ready_search
 
 #: The maximum number of rows in a table, and the maximum displayed length of a function's path.
 MAX_ROWS, MAX_FUNCTION_LENGTH = 30, 100
@@ -38,7 +40,7 @@ class Table(NamedTuple):
     more: str
 
 
-def build_tables(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Table]:
+def build_tables(overview: Overview, links: AdminUrls, *, may_see_workers: bool) -> Iterator[Table]:
     if overview.past:
         yield _queue_table(overview, overview.past, links)
         yield _function_table(overview.past, links)
@@ -57,50 +59,48 @@ def _make_table(key: str, title: str, headers: Sequence[str], rows: list[list[Ce
     return Table(key, title, [Cell(*pair) for pair in zip(headers, css_classes, strict=True)], rows[:MAX_ROWS], text)
 
 
-def _queue_table(overview: Overview, history: History, links: Links) -> Table:
+def _queue_table(overview: Overview, history: History, links: AdminUrls) -> Table:
     backlogs_by_queue: dict[str, list[QueueBacklog]] = {}
     for backlog in overview.waiting or ():
         backlogs_by_queue.setdefault(backlog.queue, []).append(backlog)
-    tallies = history.queues
-    names = sorted(
-        {*tallies, *backlogs_by_queue}, key=lambda queue: (-(tallies[queue].runs if queue in tallies else 0), queue)
-    )
+    has_held = any(backlog.shown_as_held for backlog in overview.waiting or ())
     rows = [
-        _queue_row(queue, tallies.get(queue) or Tally(), backlogs_by_queue.get(queue, []), overview, links)
-        for queue in names
+        [
+            *_backlog_cells(queue, backlogs_by_queue.get(queue, []), overview, links, has_held=has_held),
+            *map(
+                _hide_on_narrow_screen, _stats_cells(tally, history, links.tasks(queue=queue, q=history.failed_search))
+            ),
+        ]
+        for queue, tally in overview.queues.items()
     ]
-    headers = [_("Queue"), _("Ready"), _("Oldest"), *_stats_headers()]
-    if any(backlog.shown_as_held for backlog in overview.waiting or ()):
-        headers.insert(3, _("Held"))
-        for queue, row in zip(names, rows, strict=True):
-            row.insert(3, _held_cell(backlogs_by_queue.get(queue, []), links.tasks(queue=queue, **{"is": "held"})))
-    return _make_table("queues", _("By queue"), headers, rows)
+    optional = [_("Held")] * has_held + [_("Running")] * bool(overview.running_by_queue)
+    return _make_table(
+        "queues", _("By queue"), [_("Queue"), _("Ready"), _("Oldest"), *optional, *_stats_headers()], rows
+    )
 
 
-def _queue_row(
-    queue: str, tally: Tally, backlogs: Sequence[QueueBacklog], overview: Overview, links: Links
-) -> list[Cell]:
-    ready_count = sum(backlog.ready for backlog in backlogs)
-    ready_since = min((backlog.ready_since for backlog in backlogs if backlog.ready_since), default=None)
+def _backlog_cells(
+    queue: str, backlogs: Sequence[QueueBacklog], overview: Overview, links: AdminUrls, *, has_held: bool
+) -> Iterator[Cell]:
+    def count_cell(count: int, *, is_capped: bool, **filters: str) -> Cell:
+        text = format_number(count) + "+" * is_capped
+        return Cell(link_or_text(links.tasks(**filters, queue=queue), text) if count else text, "dhara-figure")
+
     name_html = link_or_text(links.tasks(queue=queue), format_name(queue, NAME_LENGTH))
     if any(backlog.paused_at for backlog in backlogs):
         name_html = format_html("{} {}", name_html, colored_label("pending", "❚❚", _("Paused")))
-    count = format_capped_count(
-        ready_count, DEPTH_LIMIT if any(backlog.is_capped for backlog in backlogs) else ready_count + 1
-    )
-    count_html = link_or_text(links.ready(queue=queue), count) if ready_count else count
-    return [
-        Cell(name_html, "dhara-first"),
-        Cell(count_html, "dhara-figure"),
-        Cell(age_html(ready_since, overview.now) if ready_since else "–", "dhara-figure"),
-        *map(_hide_on_narrow_screen, _stats_cells(tally, overview.past, links.tasks(queue=queue, errors="yes"))),
-    ]
-
-
-def _held_cell(backlogs: Sequence[QueueBacklog], url: str) -> Cell:
-    held_count = sum(backlog.shown_as_held for backlog in backlogs)
-    count = format_number(held_count) + "+" * any(backlog.is_held_capped for backlog in backlogs)
-    return Cell(link_or_text(url, count) if held_count else count, "dhara-figure")
+    yield Cell(name_html, "dhara-first")
+    ready = {"is": "ready", "q": ready_search(overview.status_counts)}
+    is_capped = any(backlog.is_capped and backlog.ready >= DEPTH_LIMIT for backlog in backlogs)
+    yield count_cell(sum(backlog.ready for backlog in backlogs), is_capped=is_capped, **ready)
+    ready_since = min((backlog.ready_since for backlog in backlogs if backlog.ready_since), default=None)
+    yield Cell(age_html(ready_since, overview.now) if ready_since else "–", "dhara-figure")
+    if has_held:
+        is_capped = any(backlog.is_held_capped for backlog in backlogs)
+        yield count_cell(sum(backlog.shown_as_held for backlog in backlogs), is_capped=is_capped, **{"is": "held"})
+    if running := overview.running_by_queue:
+        is_capped = sum(running.values()) >= COUNT_LIMIT
+        yield _hide_on_narrow_screen(count_cell(running.get(queue, 0), is_capped=is_capped, state="RUNNING"))
 
 
 def _hide_on_narrow_screen(cell: Cell) -> Cell:
@@ -108,14 +108,14 @@ def _hide_on_narrow_screen(cell: Cell) -> Cell:
     return cell if cell.kind.endswith("failures") else Cell(cell.value, f"{cell.kind} dhara-spare")
 
 
-def _function_table(history: History, links: Links) -> Table:
+def _function_table(history: History, links: AdminUrls) -> Table:
     tallies = sorted(history.functions.items(), key=lambda pair: (-pair[1].runs, pair[0]))
     rows = [
         [
             Cell(
                 link_or_text(links.tasks(function=function), format_name(function, MAX_FUNCTION_LENGTH)), "dhara-first"
             ),
-            *_stats_cells(tally, history, links.tasks(function=function, errors="yes")),
+            *_stats_cells(tally, history, links.tasks(function=function, q=history.failed_search)),
         ]
         for function, tally in tallies
     ]
@@ -123,11 +123,11 @@ def _function_table(history: History, links: Links) -> Table:
 
 
 def _stats_headers() -> tuple[str, ...]:
-    return _("Runs/min"), _("Failed"), _("Died"), _("Latency p95"), _("Run time p95")
+    return _("Runs/min"), _("Failed runs"), _("Died"), _("Latency p95"), _("Run time p95")
 
 
-def _stats_cells(tally: Tally, history: History | None, errors_url: str) -> Iterator[Cell]:
-    minutes = max(history.seconds if history else 0, 1) / 60
+def _stats_cells(tally: Tally, history: History, errors_url: str) -> Iterator[Cell]:
+    minutes = max(history.seconds, 1) / 60
     yield Cell(format_rate(tally.runs / minutes), "dhara-figure")
     yield Cell(_format_failures(tally, errors_url), "dhara-figure dhara-failures")
     yield Cell(format_number(tally.counts["dead"]), "dhara-figure dhara-spare")
@@ -147,14 +147,14 @@ def _format_failures(tally: Tally, url: str) -> SafeString | str:
     return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
 
 
-def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: Links) -> Table:
+def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: AdminUrls) -> Table:
     history = overview.past
     rows = []
     for worker in sorted(workers, key=lambda info: (info.lives, not is_unhealthy(info), info.host, info.pid)):
         tally = history.workers.get(worker.id, Tally()) if history else Tally()
         rows.append(
             [
-                Cell(worker_name(worker, links.worker(worker.id)), "dhara-first"),
+                Cell(worker_name(worker, links.page("worker_change", worker.id)), "dhara-first"),
                 Cell(worker_badge(worker)),
                 Cell(f"{format_number(worker.busy)}/{format_number(worker.concurrency)}", "dhara-figure"),
                 Cell(format_number(tally.runs), "dhara-figure dhara-spare"),

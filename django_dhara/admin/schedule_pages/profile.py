@@ -32,18 +32,13 @@ MAX_ARGUMENTS_LENGTH = 20_000
 _OUTCOME_BADGES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
 
 
-def task_badge(site: str | None, task: Any) -> SafeString | str:
-    """Return a badge with the task's state, linked to the task's page.
-
-    `site` is the name of the admin site. If it is None, the badge is not a link.
-    """
-    return links.link_or_text(
-        links.admin_url(site, "task_change", task.pk) if site else "", state_badge(task.shown_state)
-    )
+def task_badge(site: str, task: Any) -> SafeString | str:
+    """Return a badge with the task's state, linked to the task's page."""
+    return links.link_or_text(links.admin_url(site, "task_change", task.pk), state_badge(task.shown_state))
 
 
-def page_context(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any]:
-    """Return the template context. `site` is the admin site's name, or None if the user may not view tasks."""
+def page_context(row: Any, slots: Page[Slot], site: str) -> dict[str, Any]:
+    """Return the template context. `site` is the admin site's name."""
     recurrence, arguments = schedule_text.stored_recurrence(row), schedule_data.arguments(row)
     return {
         "title": visible(row.name),
@@ -80,7 +75,7 @@ def describe_status(row: Any) -> Iterator[SafeString | str]:
         yield problem.sentence
 
 
-def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
+def detail_rows(row: Any, site: str) -> Iterator[tuple[str, Any]]:
     """Yield the (label, value) pairs for a schedule's detail page, omitting options that are not set."""
     yield _("Times"), schedule_text.format_times(row)
     tasks_url = links.task_list_url(site, row.database, function=row.function)
@@ -119,13 +114,13 @@ def _option_label(name: str) -> str:
     return labels.get(name, visible(name))
 
 
-def format_last_run(row: Any, site: str | None) -> SafeString | str:
+def format_last_run(row: Any, site: str) -> SafeString | str:
     if row.last_task is None:
         return relative_time_html(row.last_slot, row.now)
     return format_html("{} {}", task_badge(site, row.last_task), relative_time_html(row.last_task.enqueued_at, row.now))
 
 
-def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
+def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str) -> dict[str, Any]:
     """Format a past run of the schedule (a `Slot` row) for the template."""
     kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
     label, no_task = outcome.row.get_outcome_display(), _("deleted") if outcome.row.task_id else "–"

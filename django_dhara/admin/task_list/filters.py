@@ -199,16 +199,18 @@ def build_chips(asked: Search, address: Address) -> list[Chip]:
     return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
+def _name_term(name: str, text: str) -> str:
+    return str(Term(name, (Value.of(text),)))
+
+
 #: The query parameters that other pages use when they link to the task list. Each parameter is mapped to a function
 #: that converts the parameter's value to a search term.
 PARAMETERS: dict[str, Callable[[str], Any]] = {
     "state": lambda text: f"state:{Value(text.lower())}",
-    "is": lambda text: str(Term("is", (Value.of(text),))),
-    "queue": lambda text: str(Term("queue", (Value.of(text),))),
+    **{name: partial(_name_term, name) for name in ("is", "queue")},
     "function": lambda text: str(Term("function", (Value(text, exact=True),))),
     "errors": lambda text: f"error:{'none' if text == 'no' else 'any'}",
-    "worker": lambda text: str(Term("worker", (Value.of(text),))),
-    "key": lambda text: str(Term("key", (Value.of(text),))),
+    **{name: partial(_name_term, name) for name in ("worker", "key", "backend")},
 }
 
 
