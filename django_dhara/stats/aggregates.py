@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
@@ -70,8 +70,6 @@ class History:
     #: The counts for each worker, without histograms. They cover only about the last hour, because older rows do not
     #: record the worker.
     workers: dict[UUID, Tally]
-    #: When the first step of the range began.
-    since: datetime
 
     @property
     def total(self) -> Tally:
@@ -88,7 +86,8 @@ class History:
     @property
     def failed_search(self) -> str:
         """The search for the tasks whose failed runs are counted."""
-        return f"failed_after:{format_moment(self.since)}"
+        start = to_utc(self.now).timestamp() // self.range.step * self.range.step - self.range.seconds
+        return f"failed_after:{format_moment(datetime.fromtimestamp(start, UTC))}"
 
     @property
     def seconds(self) -> float:
@@ -132,8 +131,7 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     for (queue, function), tally in pairs.items():
         stored.pairs.setdefault((queue, function), Tally()).add(tally)
     by_worker = {worker: tally for (worker,), tally in workers.items()}
-    by_pair = dict(sorted(stored.pairs.items()))
-    return History(range_, window.ends, window.points(stored.points), by_pair, by_worker, window.since)
+    return History(range_, window.ends, window.points(stored.points), dict(sorted(stored.pairs.items())), by_worker)
 
 
 _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
@@ -145,7 +143,7 @@ def recent_history(alias: str, backend: str | None) -> History:
         filters = {"backend": backend, "queue": None, "function": None, "worker": None}
         window = _Window.now(execute, RANGES["5m"], filters)
         [pairs] = _read_tallies(execute, window, (("queue", "function"),))
-    return History(window.range, window.ends, [], dict(sorted(pairs.items())), {}, window.since)
+    return History(window.range, window.ends, [], dict(sorted(pairs.items())), {})
 
 
 def summarize_period(execute: Execute) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -75,8 +75,6 @@ class StatusCounts(NamedTuple):
     #: a limit or a paused function.
     awaiting: int = 0
     in_line: int = 0
-    #: The running tasks of each queue. It is empty while the counts come from a survey.
-    running_by_queue: Mapping[str, int] = {}
 
 
 def ready_search(counts: StatusCounts | None) -> str:
@@ -94,6 +92,11 @@ def count_by_status(alias: str, backend: str | None) -> StatusCounts:
     Raises:
         TooSlow: one of the counts takes longer than `LIMIT_SECONDS`.
     """
+    return count_by_status_and_queue(alias, backend)[0]
+
+
+def count_by_status_and_queue(alias: str, backend: str | None) -> tuple[StatusCounts, Counter[str]]:
+    """Also return the number of running tasks in each queue, unless the counts come from a survey."""
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS) as execute:
@@ -104,7 +107,7 @@ def count_by_status(alias: str, backend: str | None) -> StatusCounts:
             ready, scheduled = _capped_count(tasks.ready().trusted()), _capped_count(tasks.scheduled().trusted())
             queues.update(tasks.running().order_by().values_list("queue", flat=True)[:COUNT_LIMIT])
             running = queues.total()
-        return StatusCounts(
+        counts = StatusCounts(
             ready=ready,
             scheduled=scheduled,
             running=running,
@@ -112,8 +115,8 @@ def count_by_status(alias: str, backend: str | None) -> StatusCounts:
             dead=_capped_count(tasks.dead_letters().filter(finished_at__isnull=False)),
             awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT),
             in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count(),
-            running_by_queue=dict(queues),
         )
+    return counts, queues
 
 
 def _capped_count(tasks: TaskQuerySet) -> int:

@@ -44,6 +44,7 @@ class Overview:
     held: list[HeldSummary] | None = None
     #: The data in which `attention` was found.
     facts: Facts | None = None
+    running_by_queue: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def alive(self) -> list[WorkerInfo]:
@@ -54,10 +55,6 @@ class Overview:
     def slots(self) -> tuple[int, int]:
         """The number of busy slots and the total number of slots, across all running workers."""
         return sum(worker.busy for worker in self.alive), sum(worker.concurrency for worker in self.alive)
-
-    @property
-    def running_by_queue(self) -> Mapping[str, int]:
-        return self.status_counts.running_by_queue if self.status_counts else {}
 
     @property
     def queues(self) -> dict[str, Tally]:
@@ -82,7 +79,9 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     now = current.read_time(sql.on(alias))
     data = Overview(now, range_)
     data.past = load_section(data.slow, "past", lambda: aggregates.history(alias, backend, range_))
-    data.status_counts = load_section(data.slow, STATUS_COUNTS_SECTION, lambda: current.count_by_status(alias, backend))
+    counts = load_section(data.slow, STATUS_COUNTS_SECTION, lambda: current.count_by_status_and_queue(alias, backend))
+    if counts:
+        data.status_counts, data.running_by_queue = counts
     data.waiting = load_section(data.slow, "waiting", lambda: current.waiting(alias, backend))
     data.workers = load_section(data.slow, "workers", lambda: current.workers(alias, backend))
     backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}

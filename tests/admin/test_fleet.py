@@ -295,7 +295,7 @@ def test_every_page_shows_the_time_and_user_of_a_pause(frozen_clock, client):
     frozen_clock.advance(3)
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
         assert re.search(rf"paused for 3 s by {client.user.username}[,:.]", shown(client.get(address))), address
-    assert f"1 task is waiting. Paused 3 s ago by {client.user.username}" in shown(client.get("/admin/dhara/"))
+    assert f"1 task is ready. Paused 3 s ago by {client.user.username}" in shown(client.get("/admin/dhara/"))
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
     assert f"mail is paused. None of its tasks is due. Paused 3 s ago by {client.user.username}" in overview

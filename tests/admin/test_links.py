@@ -1,6 +1,7 @@
 """Follows the admin's links: a number opens a list of that size, and nobody gets a link that they may not open."""
 
 import re
+from functools import cache, partial
 from html import unescape
 from urllib.parse import parse_qs, urljoin, urlsplit
 from uuid import uuid4
@@ -123,21 +124,15 @@ def _backlog(_troubles):
 
 
 def size_of(response):
-    """Return the number of rows that a list says it has, and whether it says that there may be more."""
-    total = re.search(r'class="dhara-total">\D*([\d,]+)(\+?)', response.content.decode())
-    return (int(total[1].replace(",", "")), bool(total[2])) if total else (0, "Search further back" in shown(response))
+    """Return the number of rows that a list says it has, and whether it says “at least” or the like."""
+    total = re.search(r'class="dhara-total">(\D*)([\d,]+)', response.content.decode())
+    return (int(total[2].replace(",", "")), bool(total[1])) if total else (0, "Search further back" in shown(response))
 
 
 def agrees(number, response):
     """A list stops counting at its scan limit. The real one is higher than any number that the pages show."""
     size, has_more = size_of(response)
     return 0 < size <= number and number > SCAN_LIMIT if has_more else size == number
-
-
-def tasks_that_failed(url):
-    """Count the tasks of the failed runs that the overview at this URL covers."""
-    seconds = stats.RANGES[parse_qs(urlsplit(url).query).get("range", ["1h"])[0]].seconds
-    return 4 + (seconds > 2 * DAY)
 
 
 @pytest.mark.usefixtures("_backlog")
@@ -156,7 +151,9 @@ def test_each_number_opens_a_list_of_that_size(url):
         response = client.get(address, follow="/overview/" in address)
         assert response.status_code == 200, address
         if "failed_after" in address and "range" in url:
-            number = tasks_that_failed(url)
+            number = 4 + (url.endswith("7d") and text[0].isdigit())  # a current problem covers only five minutes
+        elif re.search("q=(priority|attempts)", address):  # the choices of these filters are numbers, too
+            continue
         elif match := re.fullmatch(r"(?:[A-Z][a-z]+ )?([\d,]+)", text):  # a tab has a label before its number
             number = int(match[1].replace(",", ""))
         else:
@@ -218,17 +215,18 @@ def test_each_empty_list_names_a_next_step(db, name, monkeypatch):
     monkeypatch.setattr("django_dhara.events.topics._subscribers", {})
     body = a_client(superuser=True).get(reverse(f"admin:dhara_{name}_changelist")).content.decode()
     if empty := re.search(r'class="dhara-nothing">(.*?)</div>', body, re.DOTALL):
-        assert re.search(r"\. (Add|Start|Subscribe|To start|<a )", empty[1])
+        assert re.search(r"\. (Add|Start|Subscribe|Enqueue|To start|<a )", empty[1])
 
 
 # -------------------------------------------------------------------------------------------------------- permissions
 
 
-def crawl(client, start, seen):
+def crawl(client, start):
     """Open these URLs, and one link of each shape on the pages that they lead to. Return the links that fail."""
-    queue, broken = [(url, None) for url in start], []
+    queue, broken, seen = [(url, None) for url in start], [], set()
+    get = cache(partial(client.get, follow=True))
     for url, origin in queue:
-        response = client.get(url, follow=True)
+        response = get(url.removesuffix("?"))
         if response.status_code != 200:
             assert response.status_code in (403, 404, 405), url
             broken += [(origin, url, response.status_code)] if origin else []
@@ -250,7 +248,7 @@ def all_pages(examples):
 def test_no_single_permission_gives_a_link_that_it_cannot_open(examples):
     start = all_pages(examples)
     names = Permission.objects.filter(content_type__app_label="dhara").values_list("codename", flat=True)
-    broken = {name: crawl(a_client(name), start, set()) for name in names}
+    broken = {name: crawl(a_client(name), start) for name in names}
     assert len(broken) > len(PAGES)
     assert {name: links for name, links in broken.items() if links} == {}
 
@@ -261,7 +259,7 @@ def test_the_actions_of_one_section_give_no_link_to_another(examples):
     views = {f"view_{model._meta.model_name}" for model in PAGES}
     # As everywhere in Django's admin, the permission to change also allows viewing.
     actions = {each.codename for each in own} - views - {"change_token"}
-    broken = {name: crawl(a_client(name, *actions), start, set()) for name in sorted(views)}
+    broken = {name: crawl(a_client(name, *actions), start) for name in sorted(views)}
     assert {name: links for name, links in broken.items() if links} == {}
 
 

@@ -31,7 +31,7 @@ from django_dhara.tasks.backends import configured_databases
 from example_project.urls import urlpatterns as ours
 from tests.support.admin import a_client, second_database, shown  # noqa: F401
 from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
-from tests.support.rows import a_task, ago, ahead
+from tests.support.rows import a_task, ago
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
@@ -55,40 +55,17 @@ def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afterno
     seen = shown(response)
     assert seen.index("Needs attention") < seen.index("Throughput") < seen.index("By queue")
     assert (
-        "! Critical Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing. Ready tasks"
-        in seen
+        "! Critical Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing. Add workers, "
+        "or look for slow functions on the queue's page. Ready tasks" in seen
     )
     assert f"▲ Warning {CHARGE} is failing" in seen
     body = response.content.decode()
     assert body.index('class="dhara-nav"') < body.index(">Overview</h1>") < body.index('class="dhara-attention ')
     for address in (
-        "/admin/dhara/task/?is=ready&amp;queue=email",
-        f"/admin/dhara/task/?function={CHARGE}&amp;errors=yes",
-        "/admin/dhara/worker/",
+        "/admin/dhara/task/?q=is%3Aready+-is%3Asuspect&amp;queue=email",
+        "/admin/dhara/worker/?status=late",
     ):
         assert f'href="{address}"' in body
-
-
-def test_each_number_links_to_a_list_with_that_many_tasks(client):
-    """At night the difference between ready and pending is what one came for."""
-    for columns in ({"failures": 1, "run_at": ahead(90)}, {"run_at": ahead(90)}, {"run_at": ahead(90), "queue": "b"}):
-        a_task(**columns)
-    a_task(queue="b")
-    body = client.get(OVERVIEW).content.decode()
-    for address, number in (
-        ("is=ready", 1),
-        ("is=ready&amp;queue=b", 1),
-        ("state=SCHEDULED", 2),
-        ("state=RETRYING", 1),
-    ):
-        assert f'href="/admin/dhara/task/?{address}"' in body
-        listed = client.get(f"/admin/dhara/task/?{address.replace('&amp;', '&')}").context["cl"].total
-        assert listed == str(number)
-
-
-def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
-    a_task("DEAD", function="shop.charge", failures=5, error_class="builtins.KeyError")
-    assert "/admin/dhara/task/dead/?function=shop.charge" in client.get(OVERVIEW).content.decode()
 
 
 @pytest.mark.oldest
@@ -155,7 +132,7 @@ def test_tasks_and_workers_are_hidden_without_their_view_permissions(afternoon):
 
 def test_the_tables_show_queues_functions_and_workers(client, afternoon):
     seen = shown(client.get(OVERVIEW))
-    assert re.search(r"reports ❚❚ Paused 14 38 min [\d.]+ 0 0 \d+ ms", seen)
+    assert re.search(r"reports ❚❚ Paused 14 38 min 0 [\d.]+ 0 0 \d+ ms", seen)
     assert re.search(rf"{CHARGE} \d+ \d+ \(\d+%\) \d+ [\d.]+ ms", seen) or f"{CHARGE} 1" in seen
     assert re.search(r"box6-77 ! Late 0/10 0 0 11 min", seen)
     assert re.search(r"box7-41 box7:4001 ✓ Alive 3/10 [\d,]+ \d+ 0 s", seen)
@@ -232,7 +209,7 @@ urlpatterns = [*ours, path("back-office/", other_site.urls)]
 @pytest.mark.urls(__name__)
 def test_on_another_admin_site_links_stay_there(client, afternoon):
     body = client.get("/back-office/dhara/").content.decode()
-    assert 'href="/back-office/dhara/task/?is=ready&amp;queue=email"' in body
+    assert 'href="/back-office/dhara/task/?queue=email"' in body
     assert 'href=""' not in body
     assert "/admin/dhara/" not in body
 

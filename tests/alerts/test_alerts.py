@@ -67,7 +67,7 @@ def test_a_message_says_what_is_wrong_and_what_to_do_and_links_to_the_page(froze
     check()
     check()
     [body], [message] = webhook.posted, map(parse, smtp.received)
-    url = "https://shop.example.com/admin/dhara/task/?is=ready&queue=default"
+    url = "https://shop.example.com/admin/dhara/task/?q=is%3Aready&queue=default"
     assert message["Subject"].startswith("[Django] Critical: Queue default is behind: 1 ready")
     assert message.get_content().splitlines()[-1] == body["began"][0]["url"] == url
     assert "Add workers" in message.get_content()

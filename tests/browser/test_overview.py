@@ -75,7 +75,7 @@ def test_the_keyboard_reaches_ranges_attention_items_and_the_value_table(browse,
         page.keyboard.press("Enter")
         assert page.locator(".dhara-values tbody tr").count() == 97
         assert page.locator(".dhara-values tbody tr").first.is_visible()
-        page.focus(".dhara-attention a >> text=Failed tasks")
+        page.focus(".dhara-attention a >> text=Tasks of these runs")
         page.keyboard.press("Enter")
         page.wait_for_selector(f".dhara-chips >> text={CHARGE}")
         assert page.locator(".dhara-chips >> text=error:any").count() == 1
@@ -122,7 +122,7 @@ def test_focus_is_kept_when_items_above_it_appear_or_disappear(browse, afternoon
     function = "document.activeElement.getAttribute('href')"
     with browse() as page:
         quickly(page)
-        page.locator(".dhara-attention a", has_text="Failed tasks").first.focus()
+        page.locator(".dhara-attention a", has_text="Tasks of these runs").first.focus()
         before = page.evaluate(function)
         for _ in range(5):
             a_minute(0, function="aaa", queue="aaa", failed=200)

@@ -54,6 +54,10 @@ PLANS = [
     "id:018f queue:nothing",
     "nothing.of.this.name",
     "state:dead,canceled queue:nothing",
+    'is:failing function:"shop.f1"',
+    'is:dead_letter function:"shop.f1"',
+    "is:suspect",
+    "failed_after:1h",
 ]
 
 

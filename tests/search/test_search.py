@@ -16,7 +16,7 @@ from django_dhara.search import conditions, results, sources, times
 from django_dhara.search.language import FIELDS, KINDS, MAX_TERMS, Search, SearchError, Term, Value, parse
 from django_dhara.states import State
 from tests.support.effort import examples
-from tests.support.rows import OTHER_WORKER, WORKER, ago, ahead
+from tests.support.rows import OTHER_WORKER, WORKER, ago, ahead, an_attempt
 from tests.support.search import put
 
 pytestmark = pytest.mark.thorough
@@ -513,3 +513,36 @@ def test_a_queue_with_special_characters_is_found_by_its_name(db):
     for name in names:
         [id_] = found(str(Search().replaced("queue", Value.of(name))))
         assert Task.objects.get(pk=id_).queue == name
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("Ann Lee", "Ann Lee"),
+        ("+49 170 1234", "+49 170 1234"),
+        ("030 12 12", "030 12 12"),
+        ("add Ann Lee", "Ann Lee"),
+        ("name=Ann Lee state:pending", "Ann Lee"),
+    ],
+)
+def test_a_value_with_spaces_is_found_as_typed(db, text, value):
+    task = put(payload={"args": [], "kwargs": {"name": value}})
+    put(payload={"args": [], "kwargs": {"name": f"{value} Jr"}})
+    assert found(text) == [task.id]
+
+
+def test_words_still_match_separate_arguments_but_quoted_ones_are_not_joined(db):
+    apart, joined = (put(payload={"args": args, "kwargs": {}}) for args in (["Lee", "Ann"], ["Ann Lee"]))
+    assert set(found("Ann Lee")) == {apart.id, joined.id}
+    assert found('"Ann" "Lee"') == [apart.id]
+    assert found("Ann -Lee") == []
+
+
+def test_a_bulk_change_reaches_failed_tasks_behind_the_newest_failed_runs(db, monkeypatch):
+    monkeypatch.setattr(sources, "MAX_SMALL_SOURCE_ROWS", 4)
+    tasks = [put(State.COMPLETED) for _ in range(5)]
+    for task in tasks:
+        an_attempt(task)
+    assert search.count("default", parse("failed_after:1h"))[:2] == (2, True)
+    batch = search.walk("default", parse("failed_after:1h"), below=UUID(int=2**128 - 1), size=10)
+    assert set(batch.ids) == {task.id for task in tasks}

@@ -1,10 +1,11 @@
 """The counts of held tasks."""
 
 import pytest
+from django.core.management import call_command
 
 from django_dhara import stats
 from django_dhara.stats import current
-from tests.support.rows import a_task
+from tests.support.rows import a_task, ago, ahead
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock")]
 
@@ -26,3 +27,14 @@ def test_held_tasks_are_counted_by_what_they_wait_for(db, monkeypatch):
     ]
     monkeypatch.setattr(current, "MAX_AWAITING", 2)
     assert sum(each.awaiting for each in stats.waiting("default", None) if each.is_held_capped) == 2
+
+
+def test_dhara_stats_explains_its_counts_of_held_tasks_and_lists_a_queue_that_only_runs(db, capsys):
+    for run_at in (ago(5), ahead(500)):
+        a_task("HELD", line="pdf\n", run_at=run_at)
+    a_task("RUNNING", queue="videos")
+    call_command("dhara_stats")
+    output = capsys.readouterr().out
+    assert "Held: 1 under limits or pauses" in output
+    assert "including tasks that are not due: 2" in output
+    assert "\nvideos " in output

@@ -8,7 +8,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_dhara import enqueue_many, limits, pause, publish, revive, stats
-from django_dhara.admin.links import Links
+from django_dhara.admin_urls import AdminUrls
 from django_dhara.compat import task_backends
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.humanize import strip_isolates
@@ -88,11 +88,11 @@ def test_tasks_blocked_by_dead_tasks_are_reported_until_those_are_retried(member
     assert "upstream_dead" not in told()
 
 
-def test_many_pauses_are_summed_up_and_each_reason_has_a_page(rf):
+def test_many_pauses_are_summed_up_and_each_reason_has_a_page():
     for name in "abcdefg":
         Override.objects.create(backend="default", is_function=True, name=name, paused_at=ago(1))
     assert told() == {"limit_paused": "Tasks are held for 2 more reasons."}
-    assert all(Links(rf.get("/")).of(stats.AttentionItem(kind, "notice", "", None))[0] for kind in get_args(Reason))
+    assert all(AdminUrls("default").of(stats.AttentionItem(kind, "notice", "", None))[0] for kind in get_args(Reason))
 
 
 def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):

@@ -446,7 +446,7 @@ def test_attention_items_are_ordered_by_urgency(db):
     ]  # fmt: skip
     said = " ".join(strip_isolates(item.sentence) for item in found.attention)
     assert "Queue email is behind: 60 ready, the oldest waiting for 3 min; the wait is growing." in said
-    assert "Queue reports is paused, and 14 tasks are waiting." in said
+    assert "Queue reports is paused, and 14 tasks are ready." in said
     assert "12 tasks died in the last hour and are still dead: shop.orders.tasks.charge_card." in said
     assert "1 worker is late and has sent no heartbeat for longer than its lease: box6-77." in said
     assert (len(found.alive), found.slots) == (3, (9, 30))
