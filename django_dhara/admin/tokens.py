@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from django import forms
@@ -13,12 +14,14 @@ from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.debug import sensitive_variables
 
 from django_dhara.access import tokens
 from django_dhara.access.gate import disable_caching
+from django_dhara.admin import databases
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
@@ -46,6 +49,13 @@ _SCOPE_PERMISSIONS = {
     ),
     "send": ("view_task", "send_message"),
     "logs": ("view_task", "view_log"),
+}
+_SCOPE_DESCRIPTIONS = {
+    "read": gettext_lazy("View tasks with their arguments and results, queues, workers, schedules, limits and events."),
+    "enqueue": gettext_lazy("Start tasks, set schedules and publish events."),
+    "operate": gettext_lazy("Cancel, retry and delete tasks, and control queues, schedules and limits."),
+    "send": gettext_lazy("Send messages to tasks, such as an approval."),
+    "logs": gettext_lazy("Read the logs of tasks."),
 }
 
 
@@ -78,7 +88,12 @@ class TokenForm(forms.Form):
         super().__init__(*args)
         self.may_correct = may_correct
         scopes_field: Any = self.fields["scopes"]
-        scopes_field.choices = [(scope, scope) for scope in scopes]
+        scopes_field.choices = [
+            (scope, format_html("<code>{}</code> {}", scope, _SCOPE_DESCRIPTIONS[scope])) for scope in scopes
+        ]
+        self.fields["expires_at"].help_text = (
+            _("In the time zone %s. Leave empty for a token that never expires.") % get_current_timezone_name()
+        )
 
     def clean_scopes(self) -> list[str]:
         scopes: list[str] = self.cleaned_data["scopes"]
@@ -88,14 +103,31 @@ class TokenForm(forms.Form):
             )
         return scopes
 
+    def clean_queues(self) -> list[str]:
+        text = self.cleaned_data["queues"]
+        queues = [queue.strip() for queue in text.split(",") if queue.strip()]
+        if text and not queues:
+            raise forms.ValidationError(_("Enter the name of a queue, or leave this field empty to allow all queues."))
+        return queues
+
+    def clean_expires_at(self) -> datetime | None:
+        expires_at: datetime | None = self.cleaned_data["expires_at"]
+        # Without USE_TZ, the value is in the local time of the process, which is what `timestamp()` assumes.
+        if expires_at and expires_at.timestamp() <= databases.now(tokens.alias()).timestamp():
+            raise forms.ValidationError(_("This time has already passed. Enter a time in the future."))
+        return expires_at
+
     @sensitive_variables()
     def save(self, created_by: str) -> tuple[Token, str] | None:
         """Create the token and return it with its secret. If the data is invalid, add a form error and return None."""
         data = self.cleaned_data
-        queues = [queue.strip() for queue in data["queues"].split(",") if queue.strip()]
         try:
             return tokens.create(
-                data["name"], data["scopes"], queues=queues, expires_at=data["expires_at"], created_by=created_by
+                data["name"],
+                data["scopes"],
+                queues=data["queues"],
+                expires_at=data["expires_at"],
+                created_by=created_by,
             )
         except ValueError as error:
             self.add_error(None, ValidationError(str(error)))

@@ -69,7 +69,8 @@ def page_view(request: HttpRequest) -> HttpResponse:
 
 
 def _check_docs_access(request: HttpRequest) -> None:
-    if not docs_are_public():
+    """Allow any token, because its holder needs the schema whatever the scopes are."""
+    if not docs_are_public() and access.get_caller(request).is_user:
         access.VIEW_TASKS(request)
 
 

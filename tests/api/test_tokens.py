@@ -2,6 +2,7 @@
 
 import io
 import re
+import shlex
 from datetime import timedelta
 
 import pytest
@@ -86,7 +87,7 @@ def test_the_admin_shows_a_new_token_once():
     client = staff(*ALL)
     assert client.get(ADD).status_code == 200
     made = client.post(ADD, FORM)
-    [secret] = TOKEN.findall(made.content.decode())
+    [secret] = set(TOKEN.findall(made.content.decode()))
     assert "no-store" in made["Cache-Control"]
     row = Token.objects.get()
     assert (row.name, row.scopes, row.queues, row.created_by) == ("ci", ["read"], ["b", "mail"], "boss")
@@ -106,6 +107,9 @@ def test_the_admin_shows_a_new_token_once():
         {"queues": "x" * 300},
         {"name": "a\x7fb"},
         {"expires_at_0": "x"},
+        {"expires_at_0": "2020-01-01", "expires_at_1": "12:00"},
+        {"queues": ","},
+        {"queues": " , ,"},
     ],
     ids=str,
 )
@@ -114,6 +118,28 @@ def test_the_admin_makes_no_wrong_token(wrong):
     assert response.status_code == 200
     assert "errorlist" in response.content.decode()
     assert Token.objects.count() == 0
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_the_admin_accepts_a_future_expiry_and_a_trailing_comma(settings, use_tz):
+    settings.USE_TZ = use_tz
+    staff(*ALL).post(ADD, {**FORM, "queues": "mail,", "expires_at_0": "2999-01-01", "expires_at_1": "12:00"})
+    row = Token.objects.get()
+    assert (row.queues, row.expires_at.year) == (["mail"], 2999)
+
+
+def test_the_form_explains_each_scope(admin_client):
+    page = admin_client.get(ADD).content.decode()
+    assert tuple(re.findall(r"<code>(\w+)</code> \w[^<]+\.</label>", page)) == tokens.SCOPES
+
+
+@pytest.mark.parametrize("scope", tokens.SCOPES)
+def test_the_command_on_a_new_tokens_page_works(admin_client, scope):
+    page = admin_client.post(ADD, {**FORM, "scopes": [scope]}).content.decode()
+    program, option, header, url = shlex.split(re.search(r'id="dhara-command"[^>]*>([^<]+)', page)[1])
+    assert (program, option) == ("curl", "-H")
+    assert url.startswith("http://testserver/dhara/api/v1/")
+    assert Client().get(url, headers=dict([header.split(": ")])).status_code == 200
 
 
 def test_users_cannot_grant_scopes_beyond_their_permissions():

@@ -109,6 +109,6 @@ def test_the_secret_is_copied_by_a_button(browse, transactional_db):
         page.fill("#id_name", "shop front")
         page.check("input[name=scopes][value=read]")
         page.click("button.default")
-        page.locator("button >> text=Copy").click()
+        page.locator("button >> text=Copy").first.click()
         page.locator("button >> text=✓").wait_for()
         assert page.evaluate("navigator.clipboard.readText()") == page.inner_text("#dhara-secret")
