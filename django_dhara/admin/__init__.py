@@ -2,6 +2,7 @@
 
 The pages import the modules that declare tasks, to learn the names of parameters. They still work if that fails.
 
+actions/         the sequence that every change goes through, from the permission to the message
 overview_page/   the overview: problems, figures, charts and tables
 task_list/       the task list: search, filters, actions and bulk changes
 task_page/       the detail page of a task

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
@@ -24,23 +24,40 @@ MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 CORRECTED = "Corrected and retried."
 
 
-def log_change(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
-    """Write an admin log entry recording that `user` changed an object.
+class Entry(NamedTuple):
+    """A change of an object, to be written to the admin log. Its message is stored, and so is not translated."""
 
-    Args:
-        key: the object's key, as it appears in the URL of its page.
-        shown: the object's display name in the log.
-        when: the time of the change, from the database's clock. `find_authors()` uses it to find the entry.
-    """
-    LogEntry.objects.create(
-        user_id=user.pk,
-        content_type=ContentType.objects.get_for_model(model),
-        object_id=key,
-        object_repr=visible(shown)[:200],
-        action_flag=CHANGE,
-        change_message=message,
-        action_time=when,
-    )
+    model: type[Model]
+    #: The object's key, as it appears in the URL of its page.
+    key: str | None
+    name: str
+    message: str
+    flag: int = CHANGE
+    #: The exact time of the change by the database's clock, if `find_authors()` needs it to find the entry.
+    when: datetime | None = None
+
+
+def entry_for(row: Model, message: str, flag: int = CHANGE) -> Entry:
+    return Entry(type(row), str(row.pk), str(row), message, flag)
+
+
+def write(user_id: Any, entries: Iterable[Entry], now: datetime) -> None:
+    rows = [
+        LogEntry(
+            user_id=user_id,
+            content_type=ContentType.objects.get_for_model(entry.model, for_concrete_model=False),
+            object_id=entry.key,
+            object_repr=visible(entry.name)[:200],
+            action_flag=entry.flag,
+            change_message=entry.message,
+            action_time=entry.when or now,
+        )
+        for entry in entries
+    ]
+    if len(rows) == 1:
+        rows[0].save()  # as in Django's admin, so that receivers of `post_save` hear of it
+    else:
+        LogEntry.objects.bulk_create(rows, batch_size=1000)
 
 
 def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, ClassVar
 
@@ -12,19 +12,20 @@ from django.core import checks
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
 from django.db.models import Model, QuerySet
 from django.forms.widgets import Script
-from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
+from django_dhara.admin.actions.action import Action
 from django_dhara.admin.links import with_query
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
-from django_dhara.admin.registration import finish_registration
+from django_dhara.admin.registration import PAGES, finish_registration
 from django_dhara.admin.text import visible
-from django_dhara.database.views import asks_to_migrate
+from django_dhara.database.views import asks_to_migrate, non_atomic_view
 from django_dhara.tasks import shards
 
 #: The timeout for the queries of a list page.
@@ -48,6 +49,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     escaped_fields: ClassVar[tuple[str, ...]] = ()
     #: The options and methods of `ModelAdmin` that some of the pages do not use. Overriding one gives a warning.
     bypassed: ClassVar[tuple[str, ...]] = ("get_queryset", "has_change_permission", "has_delete_permission")
+    #: The actions that have a URL, by the end of its name in `registration.PAGES`, and those that the list offers.
+    routed_actions: ClassVar[Mapping[str, Callable[..., Action]]] = {}
+    list_actions: ClassVar[Mapping[str, Callable[..., Action]]] = {}
+    #: The warning for a URL whose object does not exist, with `%s` in place of its key.
+    missing: ClassVar[Any]
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
@@ -69,6 +75,38 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                 pattern.callback = asks_to_migrate(self._needs_postgresql(pattern.callback))
         return patterns
 
+    def get_urls(self) -> list[Any]:
+        routes, patterns = PAGES[self.opts.concrete_model].routes, []
+        for key, action in self.routed_actions.items():
+            name = f"{self.opts.concrete_model._meta.model_name}_{key}"  # type: ignore[union-attr]  # noqa: SLF001
+            view = self.admin_site.admin_view(self._action_view(action))
+            view = view if getattr(action, "is_atomic", True) else non_atomic_view(view)
+            patterns.append(path(routes[name], view, name=f"dhara_{name}"))
+        return [*patterns, *super().get_urls()]
+
+    def _action_view(self, action: Callable[..., Action]) -> Callable[..., HttpResponse]:
+        def action_view(request: HttpRequest, **keys: object) -> HttpResponse:
+            return action(self, request, *map(str, keys.values())).respond()
+
+        return action_view
+
+    def may(self, request: HttpRequest, permission: str) -> bool:
+        """Whether the user has the permission with this codename, and may view the model."""
+        return request.user.has_perm(f"dhara.{permission}") and self.has_view_permission(request)
+
+    def offers(self, request: HttpRequest, key: str) -> bool:
+        """Whether the user may use one of the `routed_actions`."""
+        return self.routed_actions[key](self, request).is_allowed()
+
+    def get_action_choices(self, request: HttpRequest, *args: Any, **kwargs: Any) -> list[Any]:
+        """Return our actions for the list, followed by those that a project has added."""
+        actions = {key: action(self, request) for key, action in self.list_actions.items()}
+        own = [(key, action.label) for key, action in actions.items() if action.is_allowed()]
+        return [*own, *super().get_action_choices(request, *args, **kwargs)]
+
+    def missing_message(self, key: object) -> str:
+        return str(self.missing % visible(key))
+
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Also warn about overrides that look as if they restricted or changed the pages, but don't."""
         classes = [cls for cls in type(self).__mro__ if not cls.__module__.startswith(("django.", "django_dhara."))]
@@ -88,11 +126,14 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         @wraps(view)
         def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
             try:
-                return notice_view(request) if databases.unsupported(request) else view(request, *args, **kwargs)
+                response = notice_view(request) if databases.unsupported(request) else view(request, *args, **kwargs)
             except shards.OUTAGES:
                 if request.method == "GET" and (url := self._url_after_outage(request)):
                     return HttpResponseRedirect(url)
                 raise
+            if getattr(response, "is_kept_for_back", False):  # `admin_view()` has forbidden the browser to store it
+                response["Cache-Control"] = "private, no-cache"
+            return response
 
         return wrapper
 
@@ -120,7 +161,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return self.render_page(request, "admin/dhara/no_tables.html", context)
 
     def may_see_logs(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.view_log") and self.has_view_permission(request)
+        return self.may(request, "view_log")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
@@ -168,13 +209,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         base_context["dhara_site"] = self.admin_site
         return TemplateResponse(request, template, {**self.admin_site.each_context(request), **base_context, **context})
 
-    def confirm(self, request: HttpRequest, title: str, rows: Sequence[Any] = (), **context: Any) -> TemplateResponse:
-        """Ask the user to confirm an action on the selected rows. See `form.html` for the context."""
-        hidden = {"action": request.POST.get("action", ""), "confirmed": "yes", **context.pop("hidden", {})}
-        defaults = {"ids": [row.pk for row in rows], "back": request.get_full_path(), "trail": self.breadcrumbs()}
-        full_context = {"title": title, "hidden": hidden, **defaults, **context}
-        return self.render_page(request, "admin/dhara/form.html", full_context)
-
     def breadcrumbs(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
         """Return the context for `breadcrumbs.html`: a link to the list page, followed by any intermediate pages.
 
@@ -201,18 +235,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         self.message_user(request, message, level)
         return HttpResponseRedirect(url)
 
-    def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
-        """Respond to a non-POST request for a URL that only accepts POST.
-
-        Args:
-            page: the URL of the page with the button. GET requests are redirected there, because they happen when
-                a user clicks the button and then has to log in.
-        """
-        if request.method != "GET":
-            return HttpResponseNotAllowed(["POST"])
-        message = _("Nothing was changed. If you were just asked to log in, click the button again.")
-        return self.redirect_with_warning(request, message, page)
-
     def escape_object(self, row: Model) -> Model:
         """Escape invisible characters in an object's fields, because Django's own templates do not escape them."""
         for field in self.escaped_fields:
@@ -221,8 +243,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":
-            self._selected_ids(request)  # only to check them
-            return super().changelist_view(request, extra_context)
+            return self._handle_list_action(request, extra_context)
         try:
             with databases.time_limit(databases.selected_alias(request), TIMEOUT_SECONDS):
                 return super().changelist_view(request, extra_context)
@@ -235,7 +256,19 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         )
         return self.redirect_with_message(request, message, messages.ERROR, request.path)
 
-    def _selected_ids(self, request: HttpRequest) -> list[Any]:
+    def _handle_list_action(self, request: HttpRequest, extra_context: Any) -> HttpResponse:
+        name, choices = request.POST.get("action", ""), dict(self.get_action_choices(request, default_choices=[]))
+        self.selected_ids(request)  # only to check them
+        if name in self.list_actions:
+            return self.list_actions[name](self, request).respond()
+        if name in choices:
+            return super().changelist_view(request, extra_context)
+        if not choices:
+            raise PermissionDenied
+        message = _("Nothing was changed. Select at least one row and an action.")
+        return self.redirect_with_warning(request, message, request.get_full_path())
+
+    def selected_ids(self, request: HttpRequest) -> list[Any]:
         """Return the ids of the selected rows, without duplicates.
 
         Raise `BadRequest` if a selected id is invalid. Without this check, Django would fail with a 500 error.

@@ -51,7 +51,6 @@ _TASK_ROUTES = {
     "task_answer": f"{_TASK}stack/<int:command>/",
     "task_progress": "progress/<str:signed>/",
     "task_dead_group": "dead/group/",
-    "task_dead_discard": "dead/group/discard/",
     "deadletter_changelist": "dead/",
 }
 _LIMIT_ROUTES = {
@@ -178,7 +177,7 @@ class _RealViews:
     """Passes requests on to the views of the real `ModelAdmin`."""
 
     #: The URL names of the views that are exempt from `ATOMIC_REQUESTS`. Django decides that before it calls a view.
-    NON_ATOMIC: ClassVar = ("dhara_event_replay",)
+    NON_ATOMIC: ClassVar = ("dhara_event_replay", "dhara_bulkchange_step")
 
     def __init__(self, model_admin: StandIn) -> None:
         self._model_admin = model_admin

@@ -182,10 +182,6 @@ def _newline(depth: int) -> str:
     return "\n" + "  " * min(max(depth, 0), _MAX_INDENT)
 
 
-def missing_task_message(id_: object) -> str:
-    return _("Task %s does not exist. It may have been deleted.") % visible(id_)
-
-
 def unknown_backend_message() -> str:
     """Return a message with `{}` in place of the backend's alias."""
     return _("The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project.")

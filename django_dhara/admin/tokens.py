@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any
+from functools import cached_property
+from typing import Any, ClassVar
 
 from django import forms
-from django.contrib import admin, messages
-from django.contrib.admin.models import CHANGE, LogEntry
-from django.core.exceptions import PermissionDenied, ValidationError
+from django.contrib import admin
+from django.contrib.admin.models import ADDITION
+from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
@@ -16,12 +17,14 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy, ngettext_lazy
 from django.views.decorators.debug import sensitive_variables
 
 from django_dhara.access import tokens
 from django_dhara.access.gate import disable_caching
-from django_dhara.admin import databases
+from django_dhara.admin import audit, databases
+from django_dhara.admin.actions.action import Action, Result
+from django_dhara.admin.actions.rows import DONE, RowAction
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
@@ -134,15 +137,79 @@ class TokenForm(forms.Form):
             return None
 
 
+class AddToken(Action):
+    """Shows the form, and then the new token's secret. The secret is never shown again."""
+
+    template, has_page, is_kept_for_back = "admin/dhara/token/add.html", True, True
+
+    def is_allowed(self) -> bool:
+        return bool(self.model_admin.has_add_permission(self.request))
+
+    @cached_property
+    def database(self) -> str:
+        return tokens.alias()
+
+    @property
+    def back(self) -> str:
+        """The list, or this form if the user may not see the list."""
+        return str(
+            self.model_admin.changelist_url if self.model_admin.has_view_permission(self.request) else self.request.path
+        )
+
+    @cached_property
+    def form(self) -> TokenForm:
+        may_correct = self.request.user.has_perm("dhara.enqueue_task")
+        return TokenForm(_grantable_scopes(self.request), self.data, may_correct=may_correct)
+
+    def context(self) -> dict[str, Any]:
+        return {"title": _("Add a token"), "scopes": _grantable_scopes(self.request)}
+
+    @sensitive_variables()
+    def perform(self) -> Result | None:
+        if (created := self.form.save(self.request.user.get_username())) is None:
+            return None
+        token, secret = created
+        context = {"title": _("New token"), "trail": self.model_admin.breadcrumbs(), "back": self.back}
+        context |= {"token": token, "secret": secret}
+        page = disable_caching(self.model_admin.render_page(self.request, "admin/dhara/token/made.html", context))
+        message = _(
+            "The token %s was created. It is shown only once. If you have not copied it, revoke it and add another."
+        )
+        return Result(message % visible(token.name), [audit.entry_for(token, "Added.", ADDITION)], page=page)
+
+
+class Revoke(RowAction):
+    permission, label, logged, is_dangerous = "change_token", gettext_lazy("Revoke"), "Revoked.", True
+    outcomes: ClassVar = {
+        DONE: ngettext_lazy("%(count)s token revoked", "%(count)s tokens revoked", "count"),
+        "refused": ngettext_lazy("%(count)s was already revoked", "%(count)s were already revoked", "count"),
+    }
+    question = ngettext_lazy("Revoke %(count)s token?", "Revoke %(count)s tokens?", "count")
+    warning = gettext_lazy(
+        "Requests with these tokens will be refused. This cannot be undone, but you can create new tokens."
+    )
+    confirming_label = gettext_lazy("Yes, revoke")
+
+    @cached_property
+    def database(self) -> str:
+        return tokens.alias()
+
+    def describe(self, row: Any) -> tuple[Any, Any, Any]:
+        columns = self.model_admin
+        return columns.status_(row), columns.name_(row), format_html("{} {}", _("last used"), columns.used_(row))
+
+    def change(self, row: Any) -> str:
+        return DONE if tokens.revoke(row.pk) else "refused"
+
+
 class TokenAdmin(ReadOnlyAdmin):
     names = PAGES[Token].names
     list_display = ("name_", "status_", "scopes_", "queues_", "created_", "expires_", "used_")
     search_fields = ("name",)
     search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)
-    actions = ("revoke",)
+    list_actions: ClassVar = {"revoke": Revoke}
     change_form_template = "admin/dhara/token/page.html"
-    add_form_template = "admin/dhara/token/add.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = admin.ModelAdmin.get_queryset(self, request).using(tokens.alias()).annotate(now=Now())
@@ -150,9 +217,6 @@ class TokenAdmin(ReadOnlyAdmin):
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("dhara.add_token")
-
-    def has_revoke_permission(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.change_token")
 
     @admin.display(description=gettext_lazy("name"))
     def name_(self, token: Any) -> SafeString:
@@ -187,53 +251,8 @@ class TokenAdmin(ReadOnlyAdmin):
     def used_(self, token: Any) -> SafeString | str:
         return relative_time_html(token.used_at, token.now) if token.used_at else _("never")
 
-    @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
-    def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Revoke the selected tokens. This cannot be undone, so a confirmation page is shown first."""
-        if "confirmed" not in request.POST:
-            return self._confirm_revocation(request, list(queryset))
-        revoked_tokens = [token for token in queryset if tokens.revoke(token.pk)]
-        user: Any = request.user
-        LogEntry.objects.log_actions(user.pk, revoked_tokens, CHANGE, "Revoked.")
-        count = len(revoked_tokens)
-        message = ngettext("%s token revoked.", "%s tokens revoked.", count) % count
-        self.message_user(request, message, messages.SUCCESS if count else messages.WARNING)
-        return None
-
-    def _confirm_revocation(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
-        title = ngettext("Revoke %s token?", "Revoke %s tokens?", len(rows)) % len(rows)
-        return self.confirm(
-            request,
-            title,
-            rows,
-            description=_(
-                "Requests with these tokens will be refused. This cannot be undone, but you can create new tokens."
-            ),
-            subjects=[
-                (self.status_(row), self.name_(row), format_html("{} {}", _("last used"), self.used_(row)))
-                for row in rows
-            ],
-            button=_("Yes, revoke"),
-            is_dangerous=True,
-        )
-
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        """Show the form, or the new token's secret after the form is submitted. The secret is never shown again."""
-        if not self.has_add_permission(request):
-            raise PermissionDenied
-        scopes = _grantable_scopes(request)
-        data = request.POST if request.method == "POST" else None
-        form = TokenForm(scopes, data, may_correct=request.user.has_perm("dhara.enqueue_task"))
-        token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
-        if token_and_secret is None:
-            return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
-        token, secret = token_and_secret
-        self.log_addition(request, token, "Added.")
-        return self._render_token_page(request, "made", _("New token"), token=token, secret=secret)
-
-    def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
-        context = {"title": title, "trail": self.breadcrumbs(), "back": self.changelist_url, **extra_context}
-        return disable_caching(self.render_page(request, f"admin/dhara/token/{template}.html", context))
+        return AddToken(self, request).respond()
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:

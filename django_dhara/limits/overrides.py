@@ -49,6 +49,10 @@ SET paused_at = coalesce((SELECT paused_at FROM (SELECT known.*) AS before WHERE
     paused_until = excluded.paused_until, reason = excluded.reason
 RETURNING paused_at = statement_timestamp()
 """
+_IS_PAUSED_AS = f"""/* dhara:same_pause */
+SELECT true FROM dhara_override
+WHERE {_MATCHES_TARGET} AND {PAUSED} AND reason = %(reason)s AND paused_until IS NOT DISTINCT FROM %(until)s
+"""
 _RESUME = f"""/* dhara:resume_limit */
 UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = ''
 WHERE {_MATCHES_TARGET} AND {PAUSED} RETURNING true
@@ -84,6 +88,12 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | floa
     if isinstance(until, datetime):
         return _write(subject, _PAUSE, reason=reason or "", until=until.astimezone(UTC), seconds=None)
     return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=duration and duration.total_seconds())
+
+
+def is_paused_as(subject: Subject, reason: str, until: datetime | None) -> bool:
+    """Whether a limit, key or function is paused with this reason and this end."""
+    parameters = {**subject._asdict(), "reason": reason, "until": until}
+    return bool(sql.on(subject.database)(_IS_PAUSED_AS, parameters))
 
 
 def resume(subject: Subject) -> bool:

@@ -23,6 +23,8 @@ from django_dhara.tasks.backends import get_dhara_backend
 class Tried(NamedTuple):
     is_open: bool
     has_probe: bool = False
+    #: Whether a task of one of the open keys is running.
+    is_probing: bool = False
 
 
 #: A task waits for a retry if its last run has failed, and not if it was scheduled, has snoozed or is asleep.
@@ -47,6 +49,9 @@ UPDATE dhara_task SET run_at = statement_timestamp() WHERE id = ANY (ARRAY(
     WHERE id = ANY (%(id)s::uuid[]) AND {IN_LINE} AND run_at > statement_timestamp() AND {_CAN_PROBE}
     FOR NO KEY UPDATE SKIP LOCKED))
 """
+_RUNNING_LINES = """/* dhara:running_lines */
+SELECT DISTINCT line FROM dhara_task WHERE state = 'RUNNING' AND backend = %(backend)s AND line IS NOT NULL
+"""
 
 
 def try_now(subject: Subject) -> Tried:
@@ -63,7 +68,10 @@ def try_now(subject: Subject) -> Tried:
         execute(_MAKE_DUE, {"id": array([*first.values()])})
         if backend.settings.notify:
             notify.send_on(execute, backend.alias, {queue for _, _, queue, _ in tasks})
-    return Tried(is_open=True, has_probe=bool(tasks))
+        is_probing = any(
+            not keys.isdisjoint(split_line(line)) for (line,) in execute(_RUNNING_LINES, {"backend": backend.alias})
+        )
+    return Tried(is_open=True, has_probe=bool(tasks), is_probing=is_probing)
 
 
 def _find_candidates(execute: Execute, backend: str, keys: set[str]) -> Iterator[tuple[datetime, UUID, str, str]]:

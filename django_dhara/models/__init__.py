@@ -17,7 +17,7 @@ from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, BreakerKey, Limit, LimitKey, Override
 from django_dhara.models.logs import RunLog
-from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Origin, Token
+from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Origin, Submission, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter, Summary
@@ -77,6 +77,7 @@ __all__ = [
     "Schedule",
     "Slot",
     "Step",
+    "Submission",
     "Summary",
     "Survey",
     "Sweep",

@@ -1,4 +1,4 @@
-"""Administrative records: bulk changes, tokens for the HTTP API, applied migrations, and the database's owner."""
+"""Administrative records: bulk changes, submitted forms, API tokens, applied migrations, and the database's owner."""
 
 from __future__ import annotations
 
@@ -49,6 +49,22 @@ class BulkChange(models.Model):
     def spread(self) -> float:
         """The seconds over which the tasks are spread, or 0."""
         return float(self.arguments.get("spread", {}).get("seconds", 0))
+
+
+class Submission(models.Model):
+    """A form of the admin that has taken effect; see `admin/actions/submissions.py`."""
+
+    id = models.UUIDField(primary_key=True, help_text="A hash of the user, the page and the values.")
+    reply = models.JSONField(null=True, help_text="The message and the next page that the user was given.")
+    created_at = models.DateTimeField(db_default=Now())
+
+    class Meta:
+        db_table = "dhara_submission"
+        default_permissions = ()
+        constraints = (readable("dhara_submission_times", "created_at"),)
+
+    def __str__(self) -> str:
+        return str(self.id)
 
 
 class Token(models.Model):

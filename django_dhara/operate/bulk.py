@@ -46,7 +46,8 @@ _CHANGED_BY = {
 }
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
-REFUSED, BUSY, MISSING, STOPPING, SUPERSEDED = "refused", "busy", "missing", "stopping", "superseded"
+REFUSED, BUSY, MISSING = "refused", "busy", "missing"
+STOPPING, SUPERSEDED, DOOMED = "stopping", "superseded", "doomed"
 
 
 def create(
@@ -124,7 +125,8 @@ def _advance(
     batches = _next_batches(alias, change, batch)
     for ids, cursor in _with_upstreams_first(alias, change, batch, batches) if change.verb == "revive" else batches:
         if ids:
-            tally = tasks.change(cast("tasks.Verb", change.verb), ids, database=alias, **change.arguments)
+            verb = cast("tasks.Verb", change.verb)
+            tally = tasks.change(verb, ids, database=alias, skip_doomed=True, **change.arguments)
             if revived_ids := tally.changed.get("revived"):
                 # An earlier batch may already have revived tasks that depend on the tasks in this batch.
                 wait_for_revived(sql.on(alias), revived_ids, since=change.created_at, spread=change.spread)
@@ -208,7 +210,7 @@ def count_outcomes(tally: ChangeResult) -> dict[str, int]:
     """Count the changed tasks by result, and the unchanged tasks by reason."""
     counts = {outcome: len(ids) for outcome, ids in tally.changed.items()}
     counts |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
-    counts |= {STOPPING: tally.stopping, SUPERSEDED: tally.superseded}
+    counts |= {STOPPING: tally.stopping, SUPERSEDED: tally.superseded, DOOMED: tally.doomed}
     return {outcome: count for outcome, count in counts.items() if count}
 
 

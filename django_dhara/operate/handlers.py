@@ -52,8 +52,6 @@ class FailureHandlers(NamedTuple):
     has_more: bool = False
     #: False if there were too many tasks to check all of them.
     is_complete: bool = True
-    #: For a search: the matches that were checked.
-    matches: Sequence[UUID] = ()
 
     @property
     def needs_warning(self) -> bool:
@@ -152,8 +150,8 @@ def _followers_of_success() -> list[str]:
     ]
 
 
-def handlers_of_matches(database: str, query: search.Search) -> FailureHandlers:
-    """Return the failure handlers of the newest dead and canceled tasks that match a search."""
+def newest_matches(database: str, query: search.Search) -> tuple[list[UUID], bool]:
+    """Return the ids of the newest tasks that match a search, and whether those are all of them."""
     ids: list[UUID] = []
     cursor: UUID | None = UUID(int=2**128 - 1)
     with suppress(sql.TooSlow):
@@ -162,8 +160,7 @@ def handlers_of_matches(database: str, query: search.Search) -> FailureHandlers:
                 break
             scan = search.walk(database, query, below=cursor, size=MAX_CHECKED - len(ids))
             ids, cursor = [*ids, *scan.ids], scan.last
-    handlers = failure_handlers(database, ids := revivable_ids(database, ids))
-    return handlers._replace(is_complete=handlers.is_complete and cursor is None, matches=ids)
+    return ids, cursor is None
 
 
 def revivable_ids(database: str, ids: Sequence[UUID]) -> list[UUID]:

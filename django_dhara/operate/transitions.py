@@ -67,6 +67,8 @@ class ChangeResult:
     #: For a retry: the number of jobs whose canceled parts are still running, or have lost their keys to a newer job.
     stopping: int = 0
     superseded: int = 0
+    #: For a retry: the number of tasks that were left alone, because they would be canceled again at once.
+    doomed: int = 0
     #: For a canceled job: the tasks that may have added parts in the meantime, and the parts that were locked.
     late_owners: list[UUID] = field(default_factory=list)
     missed: list[UUID] = field(default_factory=list)

@@ -71,12 +71,12 @@ def remove(execute: Execute, id_: int) -> bool:
     return bool(delete_schedules(execute, "id = %(id)s", {"id": id_}))
 
 
-def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:
+def run_now(execute: Execute, backend: str, options: Options, id_: int) -> tuple[StartedTask, bool] | None:
     """Run the schedule's task now, even if the schedule is paused or its previous task has not finished.
 
     The task's slot is the current time. The regular slots and their `previous` values are not affected. If the function
-    is unique and an equal task is waiting, that task is returned instead. Returns None if the schedule does not exist.
-    Call this in a transaction.
+    is unique and an equal task is waiting, that task is used instead. Returns the task and whether it is new, or None
+    if the schedule does not exist. Call this in a transaction.
     """
     stored_schedule = _read(execute, id_)
     if stored_schedule is None:
@@ -90,10 +90,10 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
         row = build_slot_row(schedule, slot, options, line="")
     with explain_isolation_errors():
         for existing_id in find_existing(execute, group_by_unique_key([row])).values():
-            return StartedTask(existing_id, row.function, row.queue)
+            return StartedTask(existing_id, row.function, row.queue), False
         insert(execute, backend, None, [new_task(row)])
         execute(_RECORD_MANUAL_RUN, {"id": id_, "slot": now, "task": row.id})
-    return StartedTask(UUID(row.id), row.function, row.queue)
+    return StartedTask(UUID(row.id), row.function, row.queue), True
 
 
 def _read(execute: Execute, id_: int) -> tuple[datetime, DueSchedule] | None:

@@ -122,9 +122,11 @@ def _run_now(name: str, backend: str) -> str | None:
     dhara_backend = get_dhara_backend(backend)
     database = dhara_backend.settings.database
     with atomic_enqueue(database):
-        task = change.run_now(sql.on(database), backend, dhara_backend.settings, _get_schedule_id(name, dhara_backend))
-    if task is None:
+        id_ = _get_schedule_id(name, dhara_backend)
+        started = change.run_now(sql.on(database), backend, dhara_backend.settings, id_)
+    if started is None:
         return None
+    task, _is_new = started
     wake_at_commit(database, backend, task.queue)
     return str(task.id)
 

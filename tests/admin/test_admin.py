@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 from uuid import UUID, uuid4
 
 import pytest
-from django.contrib.admin.models import LogEntry, LogEntryManager
+from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.db import connection, connections
 from django.db.models.functions import Now
@@ -309,9 +309,9 @@ def test_the_key_of_a_user_may_be_of_any_type(db, monkeypatch):
     dead, running = a_task(State.DEAD, error_class="x.E", error_fingerprint="f00"), a_task(State.RUNNING)
     token, _ = tokens.create("ci", ["read"])
     monkeypatch.setattr(User, "pk", property(lambda user: f"user-{user.id}"))
-    monkeypatch.setattr(LogEntryManager, "log_actions", lambda self, user_id, *more, **named: logged.append(user_id))
-    group = f"{LIST}dead/group/discard/?backend=default&function={dead.function}&error=x.E&place=f00"
-    assert client.post(group, {"reason": "old"}).status_code == 302
+    monkeypatch.setattr(LogEntry, "save", lambda entry: logged.append(entry.user_id))
+    delete = {"action": "delete_finished", "select_across": "1", "confirmed": "yes"}
+    assert client.post(f"{LIST}?function={dead.function}", delete).status_code == 302
     assert client.post(f"{LIST}{running.id}/stack/").status_code == 302
     revoke = {"action": "revoke", "_selected_action": token.id, "confirmed": "yes"}
     assert client.post("/admin/dhara/token/", revoke).status_code == 302
@@ -340,7 +340,7 @@ def test_a_bulk_action_asks_first_and_changes_nothing_before_the_answer(client):
     seen = shown(response)
     assert "Cancel 2 tasks?" in seen
     assert "○ Ready 1 ✕ Dead 1" in seen
-    assert 'action="/admin/dhara/task/?queue=default"' in response.content.decode()
+    assert '<form method="post" class="dhara-confirmation' in response.text  # it keeps the list's query string
     assert fresh(tasks[0]).state == State.PENDING
 
 
@@ -443,12 +443,6 @@ def test_500_rows_of_mixed_states_are_changed_and_counted_by_reason(client):
     assert messages(act(client, "retry", tasks)) == ["200 tasks retried, 300 were neither dead nor canceled."]
     assert Task.objects.filter(state=State.PENDING).count() == 300
     assert LogEntry.objects.count() == 200
-
-
-def test_a_large_selection_is_changed_in_chunks(client, monkeypatch):
-    monkeypatch.setattr(operations, "CHUNK_SIZE", 7)
-    tasks = [a_task(State.DEAD) for _ in range(60)]
-    assert messages(act(client, "retry", tasks)) == ["60 tasks retried."]
 
 
 @pytest.mark.parametrize("ids", [["x"], ["1", "' OR 1=1"]])

@@ -15,7 +15,7 @@ from django.db import connections, transaction
 from django_dhara import cancel, revive, send, stats, task
 from django_dhara.admin import TaskAdmin
 from django_dhara.admin.run_pages import correcting
-from django_dhara.admin.task_list.copies import refuse_repeats
+from django_dhara.admin.task_list.consequences import refuse_repeats
 from django_dhara.database import sql
 from django_dhara.mail.tasks import send_email
 from django_dhara.models import Link, Task

@@ -15,7 +15,8 @@ from django_dhara.admin import databases
 from django_dhara.admin.dead_letters import grouping, pages
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.states import State
-from tests.support.admin import GROUP, TRACE, a_client, group_of, is_not_pressed, messages, page_of, queries, shown
+from tests.support.admin import GROUP, TRACE, a_client, group_of, messages, page_of, queries, shown
+from tests.support.html_forms import press
 from tests.support.plans import without_statistics  # noqa: F401
 from tests.support.rows import a_task, ago, an_attempt, fresh
 
@@ -85,11 +86,8 @@ def test_the_retry_confirmation_links_back_to_the_group(db):
     client = a_client(superuser=True)
     a_dead()
     address = unescape(re.search(r'href="(/admin/dhara/task/dead/group/[^"]+)"', client.get(DEAD).content.decode())[1])
-    body = client.get(address).content.decode()
-    form = re.search(r'<form method="post" action="(/admin/dhara/task/\?[^"]+)">(.*?)</form>', body, re.DOTALL)
     hidden = r'<input type="hidden" name="(\w+)" value="([^"]*)"'
-    fields = {name: unescape(value) for name, value in re.findall(hidden, form[2])}
-    asked = client.post(unescape(form[1]), fields).content.decode()
+    asked = press(client, client.get(address), "Retry all…").text
     assert unescape(re.search(r'href="([^"]+)">No, take me back', asked)[1]) == address
     # Asked once more, because something was wrong, it still knows the way.
     assert ("back", address) in [(name, unescape(value)) for name, value in re.findall(hidden, asked)]
@@ -266,15 +264,14 @@ def test_a_group_is_retried_all_at_once_and_nothing_else_is(db):
     assert {fresh(task).state for task in others} == {State.DEAD}
 
 
-def test_deleting_a_group_requires_a_reason_and_logs_it(db):
+def test_deleting_a_group_logs_the_reason(db):
     client = a_client("view_task", "delete_task")
     wanted, other = all_dead(3), a_dead(error_fingerprint="f01")
     an_attempt(wanted[0])
-    address = client.get(group_of(wanted[0])).context["discard"]
-    refused = client.post(address, {"reason": "  "}, follow=True)
-    assert messages(refused) == ["Nothing was deleted. Please enter a reason."]
+    asked = press(client, client.get(group_of(wanted[0])), "Delete all…")
+    assert "Delete 3 tasks" in shown(asked)
     assert not BulkChange.objects.exists()
-    change = follow(client, client.post(address, {"reason": "the shop has closed"}))
+    change = follow(client, press(client, asked, "Yes", follow=False, reason="the shop has closed"))
     assert change.counts == {"deleted": 3}
     assert list(Task.objects.values_list("pk", flat=True)) == [other.pk]
     assert not Attempt.objects.exists()
@@ -303,7 +300,6 @@ def test_the_search_for_a_group_matches_exactly_that_group(client, names):
 def test_a_group_that_no_search_can_express_has_no_buttons(db):
     client, task = a_client(superuser=True), a_dead(error_fingerprint=None)
     assert "in_list" not in client.get(group_of(task)).context
-    assert client.post(group_of(task).replace("group/?", "group/discard/?"), {"reason": "x"}).status_code == 400
 
 
 def test_group_actions_are_hidden_and_refused_without_permission(client):
@@ -311,9 +307,7 @@ def test_group_actions_are_hidden_and_refused_without_permission(client):
     page = client.get(group_of(task))
     for word in ("Retry all", "Delete all"):
         assert word not in shown(page)
-    assert client.post(page.context["discard"], {"reason": "x"}).status_code == 403
     assert client.post(page.context["in_list"], {"action": "retry", "select_across": "1"}).status_code == 403
-    assert is_not_pressed(client, page.context["discard"], page.context["discard"].replace("discard/", ""))
     assert not BulkChange.objects.exists()
 
 

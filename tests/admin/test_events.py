@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_dhara import publish
 from django_dhara.admin import databases
-from django_dhara.admin.event_pages import event_admin, event_data
+from django_dhara.admin.event_pages import changes, event_data
 from django_dhara.events import topics
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task
@@ -163,7 +163,7 @@ def test_a_new_subscriber_gets_the_events_that_it_has_not_had(late, client):
     late["confirmed"] = "yes"
     assert messages(client.post(address, late, follow=True)) == ["2 events sent."]
     assert messages(client.post(address, late, follow=True)) == [
-        "This subscriber has already received all of these events."
+        "No events were sent. This subscriber lacks only older ones, so choose a longer time range."
     ]
     assert {task.function for task in Task.objects.all()} == {late["subscriber"]}
     assert Task.objects.count() == 2
@@ -177,7 +177,7 @@ def test_replay_works_with_atomic_requests(late, client, monkeypatch):
 
 
 def test_too_many_events_are_refused(late, client, monkeypatch):
-    monkeypatch.setattr(event_admin, "MAX_REPLAYED", 1)
+    monkeypatch.setattr(changes, "MAX_REPLAYED", 1)
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
     assert told[0].startswith("No events were sent, because there are more than 1 to send.")
     assert not Task.objects.exists()
@@ -197,7 +197,7 @@ def test_slow_event_reads_show_a_message(late, client, monkeypatch):
 
 
 def test_replay_times_out_on_an_open_transaction(late, client, other_session, monkeypatch):
-    monkeypatch.setattr(event_admin, "REPLAY_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(changes, "REPLAY_TIMEOUT_SECONDS", 0.0)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN; SELECT pg_current_xact_id()")
         publish("nobody.listens")
@@ -210,7 +210,27 @@ def test_replay_times_out_on_an_open_transaction(late, client, other_session, mo
 def test_replay_reports_mismatched_arguments(late, client):
     late["subscriber"] = add.module_path
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
-    assert "Not all events were sent: tests.app.tasks.add" in told[0]
+    assert told[0].startswith("0 events sent. The others were not sent: ArgumentsError: tests.app.tasks.add")
+    assert not LogEntry.objects.exists()
+
+
+def test_a_replay_that_fails_midway_reports_and_logs_what_it_has_sent(late, client, monkeypatch):
+    monkeypatch.setattr("django_dhara.events.topics.BATCH", 1)
+    last = Event.objects.latest("published_at")
+    Event.objects.filter(pk=last.pk).update(payload={"args": [], "kwargs": {"unknown": 1}})
+    late |= {"confirmed": "yes", "hours": "24"}
+    [told] = messages(client.post(page_of("order.placed", "replay"), late, follow=True))
+    assert told.startswith("2 events sent. The others were not sent: ArgumentsError")
+    assert f"The event {last.pk} was published at" in told
+    assert LogEntry.objects.get().change_message.endswith("Then it failed with ArgumentsError.")
+    assert Task.objects.count() == 2
+
+
+def test_a_subscriber_that_has_all_events_is_told_so(late, client):
+    late |= {"confirmed": "yes", "hours": "24"}
+    client.post(page_of("order.placed", "replay"), late, follow=True)
+    told = messages(client.post(page_of("order.placed", "replay"), late, follow=True))
+    assert told == ["No events were sent, because this subscriber lacks none of the stored events."]
 
 
 def test_a_replay_needs_its_permission_a_post_and_a_subscriber(client, db):

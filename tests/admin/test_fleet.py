@@ -410,7 +410,7 @@ def test_one_worker_is_drained_once_with_an_entry(client):
     assert "Drain now, no response yet" in body
     assert f"Asked to drain. now, {client.user.username}" in body
     assert messages(client.post(worker_page(worker, "drain"), {"confirmed": "yes"}, follow=True)) == [
-        "0 workers asked to drain, 1 is already draining or no longer running."
+        "0 workers asked to drain, 1 is already draining."
     ]
     assert Command.objects.get().verb == "DRAIN"
     assert LogEntry.objects.count() == 1
@@ -424,15 +424,13 @@ def test_selected_workers_are_drained_after_confirmation(client):
     assert "A supervisor" in asked
     assert not Command.objects.exists()
     response = client.post(f"{WORKERS}?status=all", {**selected, "confirmed": "yes"}, follow=True)
-    assert messages(response) == ["1 worker asked to drain, 1 is already draining or no longer running."]
+    assert messages(response) == ["1 worker asked to drain, 1 is no longer running."]
     assert Command.objects.get().worker_id == one.pk
 
 
 def test_threads_with_the_same_stack_are_grouped(client):
     worker = a_worker()
-    assert messages(client.post(worker_page(worker, "stacks"), follow=True)) == [
-        "The request was sent. The stack traces will appear below."
-    ]
+    assert messages(client.post(worker_page(worker, "stacks"), follow=True)) == ["1 worker asked for its stacks."]
     answer = {f"idle {n}": "in get" for n in range(5)} | {"busy 9": f"in shrink\nin {NASTY}\n" + "x" * 9000}
     Command.objects.update(answer=answer, answered_at=ago(3))
     body = client.get(worker_page(worker)).content.decode()

@@ -64,9 +64,10 @@ def test_a_task_without_parts_is_canceled_with_one_click(operator):
     assert operator.post(f"{LIST}{part.enqueue().id}/cancel/").status_code == 302
 
 
-def test_a_search_warns_that_parts_are_included(operator, job):
+def test_the_confirmation_of_a_bulk_change_counts_them_too(operator, job):
     page = operator.post(f"{LIST}?q=state:held", {"action": "cancel", "select_across": "1"})
-    assert "canceled together with its subtasks" in shown(page)
+    assert "Cancel 4 tasks?" in shown(page)
+    assert "This also cancels 3 other tasks of the same job." in shown(page)
 
 
 def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator):
@@ -79,7 +80,7 @@ def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator):
     assert buttons() == ["cancel"]
     operator.post(f"{address}/cancel/", {"confirmed": "yes"})
     assert (count(), buttons()) == ({"CANCELED": 3}, ["retry"])
-    assert messages(operator.post(f"{address}/retry/", follow=True)) == ["3 tasks retried."]
+    assert messages(operator.post(f"{address}/retry/", {"confirmed": "yes"}, follow=True)) == ["3 tasks retried."]
     assert [entry.change_message for entry in LogEntry.objects.order_by("id")] == [
         "Canceled its unfinished subtasks.",
         "Retried its canceled subtasks.",
@@ -89,7 +90,7 @@ def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator):
 def test_a_retry_says_that_the_job_is_still_stopping(operator, job):
     api, running = Api(a_secret()), claim(1)
     assert api.delete(f"/tasks/{job.id}").json()["answer"] == "canceled"
-    [message] = messages(operator.post(f"{LIST}{job.id}/retry/", follow=True))
+    [message] = messages(operator.post(f"{LIST}{job.id}/retry/", {"confirmed": "yes"}, follow=True))
     assert message == "0 tasks retried, 1 has canceled subtasks that are still running (try again)."
     assert "still running" in problem(api.post(f"/tasks/{job.id}/retry"), 409)["detail"]
     assert "still running" in problem(api.post(f"/tasks/{job.id}/flow/retry"), 409)["detail"]

@@ -171,12 +171,14 @@ def test_a_management_command_takes_its_arguments_as_on_the_command_line(client,
 def test_sending_a_form_twice_enqueues_one_task(client):
     data = {"argument-order_id": "26", "submission": "abc"}
     first, second = (client.post(form_of(ship), data, follow=True) for _ in range(2))
-    assert messages(second) == ["You have already sent this form. This is the task that it added."]
+    assert messages(second) == [
+        "You have already sent this form, so it was not repeated. The result was: The task was enqueued."
+    ]
     assert second.context["original"].pk == new_task(first).pk
     assert new_task(client.post(form_of(ship), data | {"argument-order_id": "27"}, follow=True))
     assert (Task.objects.count(), LogEntry.objects.count()) == (2, 2)
     reindex.enqueue(7)
-    assert "already waiting" in messages(submit(client, form_of(reindex), product_id="7"))[0]
+    assert "already has an equal task" in messages(submit(client, form_of(reindex), product_id="7"))[0]
 
 
 # Who may run what

@@ -206,12 +206,12 @@ def test_pages_work_with_and_without_time_zones(client, settings, use_tz):
 
 def test_buttons_pause_resume_run_and_delete(client):
     schedule = a_schedule()
-    assert messages(client.post(page_of(schedule, "pause"), follow=True)) == ["Schedule report is paused."]
+    assert messages(client.post(page_of(schedule, "pause"), follow=True)) == ["1 schedule paused."]
     assert schedules.get("report").paused_at
     assert "There are no upcoming runs." in shown(client.get(page_of(schedule)))
     told = messages(client.post(page_of(schedule, "resume"), follow=True))
-    assert told == ["Schedule report was resumed. It will run at its next scheduled time."]
-    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["Schedule report started a task."]
+    assert told == ["1 schedule resumed."]
+    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["1 task enqueued."]
     assert Task.objects.get().function == add.module_path
     Schedule.objects.update(source="ADMIN")
     assert "Delete 1 schedule?" in shown(client.post(page_of(schedule, "remove")))
@@ -234,7 +234,9 @@ def test_a_schedule_from_code_or_program_can_be_deleted_only_if_its_function_is_
 
 def test_a_schedule_without_its_function_is_not_run(client):
     schedule = a_schedule(function="tests.app.tasks.gone")
-    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["1 schedule was not changed."]
+    assert messages(client.post(page_of(schedule, "run"), follow=True)) == [
+        "0 tasks enqueued, 1 schedule has a function or a backend that this site does not know."
+    ]
     assert not Task.objects.exists()
 
 
@@ -262,10 +264,10 @@ def test_actions_of_the_list_change_what_is_selected(client):
         return client.post(LIST, {"action": action, "_selected_action": selected, **more}, follow=True)
 
     assert messages(act("pause")) == ["2 schedules paused."]
-    assert messages(act("pause")) == ["2 schedules were not changed."]
+    assert messages(act("pause")) == ["0 schedules paused, 2 were already paused."]
     assert messages(act("resume")) == ["2 schedules resumed."]
-    assert "Run 2 schedules now?" in shown(act("run_now"))
-    assert messages(act("run_now", confirmed="yes")) == ["2 tasks started."]
+    assert "Run 2 schedules now?" in shown(act("run"))
+    assert messages(act("run", confirmed="yes")) == ["2 tasks enqueued."]
     assert Slot.objects.filter(outcome="BY_HAND").count() == 2
     assert a_client("view_schedule").post(LIST, {"action": "pause"}).status_code == 403
 
@@ -478,12 +480,10 @@ def test_schedules_of_another_database_are_found_and_changed_there(second_databa
     page = f"{LIST}{near.pk}_40queue/"
     assert f'href="{page}change/"' in body
     assert "away" in shown(client.get(f"{page}change/"))
-    assert messages(client.post(f"{page}pause/", follow=True)) == ["Schedule away is paused."]
+    assert messages(client.post(f"{page}pause/", follow=True)) == ["1 schedule paused."]
     assert not schedules.get("near").paused_at
     chosen = {"action": "resume", "_selected_action": [near.pk]}
-    assert messages(client.post(f"{LIST}?database=queue", chosen, follow=True))[0].startswith(
-        "Schedule away was resumed."
-    )
+    assert messages(client.post(f"{LIST}?database=queue", chosen, follow=True))[0].startswith("1 schedule resumed.")
     with connections["queue"].cursor() as cursor:
         cursor.execute("DROP TABLE second.dhara_slot")
     assert "manage.py migrate" in client.get(f"{page}change/").text

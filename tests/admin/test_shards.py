@@ -97,7 +97,6 @@ def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
 def test_a_task_that_is_run_by_hand_goes_to_the_routed_or_chosen_shard(client):
     run_by_hand(client, work, **{"argument-tenant": "us:a"})
     run_by_hand(client, work, shard="eu")
-    assert "These arguments do not determine a shard." in shown(run_by_hand(client, work))
     assert "Cannot choose a shard for these arguments" in shown(run_by_hand(client, work, **{"argument-tenant": "7"}))
     assert "Select a valid choice" in shown(run_by_hand(client, work, shard="asia", **{"argument-tenant": "us:a"}))
     assert stored() == [("us", "work"), ("eu", "work")]

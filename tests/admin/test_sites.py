@@ -109,7 +109,5 @@ def test_a_site_without_the_bulk_change_admin_refuses_bulk_changes(pages):
     assert "Delete all" not in client.get(f"/desk/dhara/{pages[Task][2]}").content.decode()
     everywhere = {"action": "cancel", "select_across": "1", "confirmed": "yes"}
     assert client.post("/desk/dhara/task/", everywhere).status_code == 400
-    discard = pages[Task][2].replace("group/", "group/discard/")
-    assert client.post(f"/desk/dhara/{discard}", {"reason": "old"}).status_code == 400
     assert everything() == before
     assert BulkChange.objects.count() == 1

@@ -710,7 +710,7 @@ def test_a_search_that_is_too_slow_for_a_step_says_so(client, monkeypatch):
     monkeypatch.setattr("django_dhara.search.walk", slow)
     monkeypatch.setattr("django_dhara.operate.bulk.search.walk", slow)
     response = client.post(address("step", change), follow=True)
-    assert "cannot continue" in messages(response)[0]
+    assert "cannot continue" in messages(response)[-1]
     answer = client.post(address("step", change), headers={"accept": "application/json"})
     assert answer.status_code == 409
     assert "This bulk change cannot continue, because its search timed out." in answer.json()["detail"]
@@ -757,10 +757,10 @@ def test_moving_tasks_to_an_unserved_queue_gives_a_warning(frozen_clock, client)
     a_worker(queues=["mail"])
     warning = "No live worker serves queue mial, so its tasks will not run. Check that the name is correct."
     form = {"action": "change_queue", "confirmed": "yes", "_selected_action": [str(task.pk)]}
-    assert messages(client.post(LIST, {**form, "argument": "mial"}, follow=True)) == ["1 task moved.", warning]
+    assert messages(client.post(LIST, {**form, "argument": "mial"}, follow=True)) == [f"1 task moved. {warning}"]
     assert messages(client.post(LIST, {**form, "argument": "mail"}, follow=True)) == ["1 task moved."]
     everything = {**form, "select_across": "1", "argument": "mial"}
-    assert messages(client.post(LIST, everything, follow=True)) == [warning]
+    assert messages(client.post(LIST, everything, follow=True)) == [f"The bulk change was started. {warning}"]
 
 
 def test_the_tabs_count_each_state_unless_the_list_is_narrowed(db):

@@ -11,7 +11,6 @@ from django.db import connection, transaction
 
 from django_dhara import Limit, Unique, every, models, on, publish, schedules, task
 from django_dhara.access import tokens
-from django_dhara.admin.schedule_pages.changes import ACTIONS
 from django_dhara.admin.tokens import _SCOPE_PERMISSIONS, TokenForm
 from django_dhara.api import decision
 from django_dhara.api.openapi import document, operations
@@ -130,22 +129,22 @@ def test_no_route_changes_anything_without_the_decision(site, name, monkeypatch)
 
 #: Routes that have a button in the admin, each with its model and the admin's permission check.
 BUTTONS = {
-    "run_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["run"])),
-    "pause_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["pause"])),
-    "resume_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["resume"])),
-    "remove_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["remove"])),
+    "run_schedule": (Schedule, lambda page, request: page.offers(request, "run")),
+    "pause_schedule": (Schedule, lambda page, request: page.offers(request, "pause")),
+    "resume_schedule": (Schedule, lambda page, request: page.offers(request, "resume")),
+    "remove_schedule": (Schedule, lambda page, request: page.offers(request, "remove")),
     "set_schedule": (Schedule, lambda page, request: page.has_add_permission(request)),
     "correct_task": (Task, lambda page, request: page.may_run(request)),
-    "send_message": (Task, lambda page, request: page.may_send(request)),
-    "pause_queue": (models.Queue, lambda page, request: page.may_pause(request)),
-    "resume_queue": (models.Queue, lambda page, request: page.may_pause(request)),
-    "set_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "number")),
-    "reset_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "reset")),
-    "pause_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "pause")),
-    "resume_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "resume")),
-    "try_breaker": (models.Limit, lambda page, request: page._has_form_permission(request, "try_now")),
-    "pause_function": (models.Limit, lambda page, request: page._has_form_permission(request, "pause")),
-    "resume_function": (models.Limit, lambda page, request: page._has_form_permission(request, "resume")),
+    "send_message": (Task, lambda page, request: page.offers(request, "send")),
+    "pause_queue": (models.Queue, lambda page, request: page.offers(request, "pause")),
+    "resume_queue": (models.Queue, lambda page, request: page.offers(request, "pause")),
+    "set_limit": (models.Limit, lambda page, request: page.offers(request, "number")),
+    "reset_limit": (models.Limit, lambda page, request: page.offers(request, "reset")),
+    "pause_limit": (models.Limit, lambda page, request: page.offers(request, "pause")),
+    "resume_limit": (models.Limit, lambda page, request: page.offers(request, "resume")),
+    "try_breaker": (models.Limit, lambda page, request: page.offers(request, "try_now")),
+    "pause_function": (models.Limit, lambda page, request: page.offers(request, "pause")),
+    "resume_function": (models.Limit, lambda page, request: page.offers(request, "resume")),
 }
 
 

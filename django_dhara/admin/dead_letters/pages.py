@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -22,7 +22,7 @@ from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.lists import Choice, Group, MemoryList
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes
-from django_dhara.admin.task_list.operations import CONTINUE, DELETE, RETRY, RequestedChange
+from django_dhara.admin.task_list.operations import CONTINUE, DELETE, RETRY
 from django_dhara.admin.task_page.task_data import has_changed_steps
 from django_dhara.admin.text import (
     NAME_LENGTH,
@@ -37,8 +37,6 @@ from django_dhara.admin.text import (
 )
 from django_dhara.database.times import to_utc
 
-#: The maximum length of the reason that a user enters when deleting a group.
-MAX_REASON_LENGTH = 300
 #: The dimensions of a group's chart: the width of a bar, the gap between bars, and the maximum height of a bar.
 BAR_WIDTH, BAR_GAP, HEIGHT = 4, 1, 22
 
@@ -71,9 +69,6 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         urls = [
             self.admin_path("dead/", self._redirect_on_timeout(self.dead_view), "dhara_task_dead"),
             self.admin_path("dead/group/", self._redirect_on_timeout(self.dead_group_view), "dhara_task_dead_group"),
-            self.admin_path(
-                "dead/group/discard/", self._redirect_on_timeout(self.dead_discard_view), "dhara_task_dead_discard"
-            ),
         ]
         # The admin's index page links to the list of groups by a URL name that Django chooses (see entries.py), so
         # register the view under that name as well.
@@ -178,32 +173,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         return {
             "in_list": self._build_url("changelist", list_params),
             "here": request.get_full_path(),
-            "may_retry": bulk_changes.has_action_permission(request, RETRY),
-            "may_discard": bulk_changes.has_action_permission(request, DELETE),
-            "retry": RETRY,
-            "discard": self._group_url(request, "dead_discard"),
-            "reason_length": MAX_REASON_LENGTH,
+            "may_retry": self.may(request, RETRY.permission),
+            "may_delete": self.may(request, DELETE.permission),
         }
-
-    def dead_discard_view(self, request: HttpRequest) -> HttpResponse:
-        """Start a bulk change that deletes all tasks in a group. The user's reason is written to the admin log."""
-        page = self._group_url(request)
-        if request.method != "POST":
-            return self.handle_non_post(request, page)
-        if not (self.has_view_permission(request) and bulk_changes.has_action_permission(request, DELETE)):
-            raise PermissionDenied
-        query = search_for_group(_parse_group_key(request.GET))
-        reason = _get_text_param(request.POST, "reason").strip()[:MAX_REASON_LENGTH]
-        if query is None or not bulk_changes.is_available(self.admin_site.name):
-            raise BadRequest(
-                "This group cannot be deleted. Either its tasks cannot be matched by a search, or bulk changes are "
-                "unavailable on this site."
-            )
-        if not reason:
-            return self.redirect_with_warning(request, _("Nothing was deleted. Please enter a reason."), page)
-        requested_change = RequestedChange(DELETE, request.user.pk, reason=reason)
-        change = bulk_changes.start_bulk_change(request, databases.selected_alias(request), requested_change, query)
-        return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _task_row(self, task: Any, call: ShownCall) -> dict[str, Any]:
         return {
@@ -215,8 +187,8 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "died": relative_time_html(task.finished_at, task.now),
         }
 
-    def _group_url(self, request: HttpRequest, view: str = "dead_group", **more: str) -> str:
-        return self._build_url(view, {**_group_params(request.GET), **_database_param(request), **more})
+    def _group_url(self, request: HttpRequest, **more: str) -> str:
+        return self._build_url("dead_group", {**_group_params(request.GET), **_database_param(request), **more})
 
     def _build_url(self, view: str, parameters: Mapping[str, str]) -> str:
         return links.with_query(links.admin_url(self.admin_site.name, f"task_{view}"), parameters)

@@ -1,24 +1,20 @@
-"""Admin views for events: the topic list, a topic's page with its events, and replaying events."""
+"""Admin views for events: the topic list, and a topic's page with its events."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from datetime import timedelta
-from typing import Any
+from typing import Any, ClassVar
 
-from django import forms
-from django.contrib import messages
 from django.contrib.admin.utils import quote, unquote
-from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
-from django.urls import path
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy
 
-from django_dhara.admin import audit, databases, links
+from django_dhara.admin import databases, links
 from django_dhara.admin.event_pages import event_data
+from django_dhara.admin.event_pages.changes import MAX_REPLAYED, Replay, ReplayForm, timeout_message
 from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHOWN, TopicRow
 from django_dhara.admin.lists import CappedPaginator, MemoryList
 from django_dhara.admin.queue_pages import history
@@ -26,55 +22,20 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, indent_json, relative_time_html, visible
-from django_dhara.compat import InvalidTask
-from django_dhara.database.views import non_atomic_view
-from django_dhara.events import topics
 from django_dhara.humanize import format_capped_count, format_number, truncate_name
 from django_dhara.models import Event
 from django_dhara.tasks import registry
 
 #: The number of events per page, and the maximum length of an event's arguments in the collapsed and expanded views.
 EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
-#: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
-#: prevent the HTTP request from taking too long.
-MAX_REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
-_PERIOD_CHOICES = {
-    "1": gettext_lazy("the last hour"),
-    "24": gettext_lazy("the last 24 hours"),
-    "168": gettext_lazy("the last 7 days"),
-    "720": gettext_lazy("the last 30 days"),
-    "87600": gettext_lazy("all time"),
-}
-
-
-class ReplayForm(forms.Form):
-    """The form for choosing which events to replay, and which subscriber receives them."""
-
-    subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
-    hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_PERIOD_CHOICES.items()), initial="24")
-
-    def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
-        super().__init__(data)
-        field: Any = self.fields["subscriber"]
-        field.choices = [(path, path) for path in subscribers]
-
-    @property
-    def since(self) -> timedelta:
-        return timedelta(hours=int(self.cleaned_data["hours"]))
 
 
 class EventAdmin(DetailAdmin):
     """The admin for topics. Topics have no table: a topic is just a name used by events and subscriptions."""
 
     names = PAGES[Event].names
-
-    def get_urls(self) -> list[Any]:
-        # A replay waits for other transactions to end, so it must not run in a transaction itself.
-        view = non_atomic_view(self.admin_site.admin_view(self.replay_view))
-        return [path("<path:object_id>/replay/", view, name="dhara_event_replay"), *super().get_urls()]
-
-    def may_replay(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.replay_event") and self.has_view_permission(request)
+    routed_actions: ClassVar = {"replay": Replay}
+    missing = gettext_lazy("Topic %s does not exist.")
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of topics. POST requests are not allowed."""
@@ -120,12 +81,12 @@ class EventAdmin(DetailAdmin):
         """Show a topic with its subscribers and events."""
         location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
         if location is None:
-            return self.redirect_with_warning(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
+            return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
         try:
             with databases.time_limit(location[0], TIMEOUT_SECONDS):
                 context = self._topic_context(request, unquote(object_id), *location)
         except databases.TooSlow:
-            return self.redirect_with_warning(request, _timeout_message(location[2]))
+            return self.redirect_with_warning(request, timeout_message(location[2]))
         return self.render_page(request, "admin/dhara/event/page.html", {**context, **extra_context})
 
     def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
@@ -134,7 +95,7 @@ class EventAdmin(DetailAdmin):
         page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS_PER_PAGE).get_page(request.GET.get("p"))
         rows = list(page)
         has_arguments = any(event.text is not None for event in rows)
-        can_replay = has_arguments and bool(subscribers) and self.may_replay(request)
+        can_replay = has_arguments and bool(subscribers) and self.offers(request, "replay")
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         return {
             "title": visible(topic),
@@ -156,84 +117,6 @@ class EventAdmin(DetailAdmin):
         """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
         url = links.task_list_url(site, alias, function=path)
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
-
-    def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Ask for confirmation, then send a subscriber the stored events that it has not received yet."""
-        key = unquote(object_id)
-        page_url = self.object_url(quote(key))
-        if request.method != "POST":
-            return self.handle_non_post(request, page_url)
-        if not self.may_replay(request):
-            raise PermissionDenied
-        location = event_data.locate_topic(key, databases.selected_alias(request))
-        subscriptions = event_data.load_subscriptions()
-        form = ReplayForm(subscriptions.of.get(location[2], ()) if location else (), request.POST)
-        if location is None or not form.is_valid():
-            message = _("Choose a subscriber and a time range.")
-            return self.redirect_with_message(request, message, messages.ERROR, page_url)
-        subscriber_path, period = form.cleaned_data["subscriber"], form.since
-        try:
-            with databases.time_limit(location[0], TIMEOUT_SECONDS):
-                count = event_data.count_missing_events(*location, subscriber_path, period, MAX_REPLAYED)
-        except databases.TooSlow:
-            return self.redirect_with_message(request, _timeout_message(location[2]), messages.ERROR, page_url)
-        if not 0 < count <= MAX_REPLAYED:
-            level, message = _refusal_message(count)
-        elif "confirmed" in request.POST:
-            level, message = self._replay(request, key, location, subscriber_path, period)
-        else:
-            return self._confirmation(request, form, count, page_url, location[2])
-        return self.redirect_with_message(request, message, level, page_url)
-
-    def _confirmation(
-        self, request: HttpRequest, form: ReplayForm, count: int, page_url: str, topic: str
-    ) -> HttpResponse:
-        text = _(
-            "Each event enqueues a task for {}. Do this only after all processes have been restarted with the code "
-            "that contains the subscription."
-        )
-        return self.confirm(
-            request,
-            ngettext("Send %s event?", "Send %s events?", count) % format_number(count),
-            description=format_html(text, format_name(form.cleaned_data["subscriber"])),
-            hidden=form.cleaned_data,
-            back=page_url,
-            trail=self.breadcrumbs((visible(topic), page_url)),
-        )
-
-    def _replay(
-        self, request: HttpRequest, key: str, location: tuple[str, str, str], path: str, period: timedelta
-    ) -> tuple[int, str]:
-        alias, backend, topic = location
-        subscriber: Any = registry.resolve(path)
-        try:
-            count = topics.replay(
-                topics.Topic(topic, backend=backend), subscriber, since=period, patience=REPLAY_TIMEOUT_SECONDS
-            )
-        except TimeoutError:
-            return messages.ERROR, _(
-                "No events were sent, because a long-running transaction may contain events that are not yet "
-                "committed. Try again after that transaction ends."
-            )
-        except (TypeError, ValueError, InvalidTask) as error:
-            # This error occurs if an event's arguments do not match the subscriber's signature or cannot be stored.
-            return messages.ERROR, _("Not all events were sent: %s") % visible(error)
-        audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
-        return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
-
-
-def _timeout_message(topic: str) -> str:
-    return _("The events for topic %s took too long to load.") % visible(topic)
-
-
-def _refusal_message(count: int) -> tuple[int, str]:
-    if not count:
-        return messages.WARNING, _("This subscriber has already received all of these events.")
-    message = _(
-        "No events were sent, because there are more than %s to send. Choose a shorter time range, or "
-        "call replay() in a shell."
-    )
-    return messages.ERROR, message % format_number(MAX_REPLAYED)
 
 
 def _format_events(

@@ -1,22 +1,26 @@
-"""The forms for changing, resetting, pausing and resuming limits, and the admin log entries that they write."""
+"""The admin's actions on limits and functions, with their forms and their log entries."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from django import forms
-from django.contrib import messages
-from django.db import transaction
+from django.contrib.admin.utils import unquote
+from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import redaction
-from django_dhara.admin import audit, databases
+from django_dhara.admin import audit, databases, links
+from django_dhara.admin.actions.action import Action, Refusal, Result
+from django_dhara.admin.limit_pages import limit_text
 from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.text import exact_time, visible
+from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.user_text import UnclearText
 from django_dhara.humanize import format_number
@@ -25,6 +29,8 @@ from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
 from django_dhara.search import times
+from django_dhara.stats import limits
+from django_dhara.tasks import registry
 from django_dhara.tasks.limits import MAX_NUMBER
 
 #: The `object_id` that is used for all admin log entries about pausing or resuming a function. It cannot clash with the
@@ -51,7 +57,7 @@ class ChangeForm(forms.Form):
         per: the limit's `per` option, which defines how the limit is split into keys.
     """
 
-    permission = "dhara.pause_limit"
+    permission = "pause_limit"
     #: The page title and the label of the submit button. A form without a title has no page of its own, and is rendered
     #: as a single button.
     title: Any = ""
@@ -100,16 +106,12 @@ class ChangeForm(forms.Form):
             raise forms.ValidationError(_("This key is no longer overridden or paused."))
         return row.value
 
-    def save(self, user: Any) -> tuple[int, str]:
-        """Make the change and log it. Return the level and text of the message to show to the user."""
+    def save(self) -> Result:
         subject = self.subject
         name = visible(subject.name)
         key = _("a hidden key") if redaction.hides_key(subject.name, subject.value) else visible(subject.value)
-        with transaction.atomic(using=subject.database):
-            outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
-            if outcome.logged:
-                _log_change(user, subject, outcome.logged)
-        return messages.SUCCESS if outcome.logged and outcome.is_complete else messages.WARNING, outcome.message
+        outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
+        return Result(outcome.message, [_entry(subject, outcome.logged)] if outcome.logged else [], outcome.is_complete)
 
     def apply(self, name: str) -> Outcome:
         """Apply the change to `subject`. `name` is the subject's display name, for use in messages."""
@@ -117,7 +119,7 @@ class ChangeForm(forms.Form):
 
 
 class NumberForm(ChangeForm):
-    permission = "dhara.change_limit"
+    permission = "change_limit"
     title, button = gettext_lazy("Change limit"), gettext_lazy("Save")
 
     number = forms.IntegerField(
@@ -139,7 +141,7 @@ class NumberForm(ChangeForm):
 
 
 class ResetForm(ChangeForm):
-    permission = "dhara.change_limit"
+    permission = "change_limit"
 
     def apply(self, name: str) -> Outcome:
         if overrides.reset(self.subject):
@@ -186,6 +188,8 @@ class PauseForm(ChangeForm):
         reason, until = self.cleaned_data["reason"], self.cleaned_data["until"]
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
         log_message = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
+        if overrides.is_paused_as(self.subject, reason, end):
+            return Outcome(_("%s was already paused.") % name)
         if overrides.pause(self.subject, reason, until):
             return Outcome(_("Paused %s. Running tasks continue to their end or their next step.") % name, log_message)
         return Outcome(_("%s was already paused. The reason and end time were updated.") % name, log_message)
@@ -200,9 +204,11 @@ class ResumeForm(ChangeForm):
 
 class TryNowForm(ChangeForm):
     def apply(self, name: str) -> Outcome:
-        is_open, has_probe = probe_now.try_now(self.subject)
+        is_open, has_probe, is_probing = probe_now.try_now(self.subject)
         if not is_open:
             return Outcome(_("%s is not an open breaker.") % name)
+        if is_probing and not has_probe:
+            return Outcome(_("A probe of %s is already running.") % name, "Asked for a probe.", is_complete=False)
         no_probe = _("No task of %s can run as a probe now. A probe needs a due task or a retry that is not paused.")
         text = _("A probe of %s is due now.") if has_probe else no_probe
         return Outcome(text % name, "Asked for a probe.", has_probe)
@@ -217,13 +223,101 @@ FORMS: dict[str, type[ChangeForm]] = {
 }
 
 
-def _log_change(user: Any, subject: Subject, message: str) -> None:
+class ChangeLimit(Action):
+    """Changes, resets, pauses or resumes a limit or one of its keys."""
+
+    def __init__(
+        self, model_admin: Any, request: HttpRequest, object_id: str = "", *, form_class: type[ChangeForm]
+    ) -> None:
+        super().__init__(model_admin, request, object_id)
+        self.form_class, self.permission, self.has_page = form_class, form_class.permission, bool(form_class.title)
+
+    @cached_property
+    def database(self) -> str:
+        return queue_data.database_for_key(unquote(self.object_id), databases.selected_alias(self.request))
+
+    @cached_property
+    def declared(self) -> tuple[Subject, Any]:
+        """The limit, and its rule in the code."""
+        limit = parse_limit_id(self.object_id)
+        declared = limit and limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name)
+        if not (limit and declared):
+            raise Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.model_admin.changelist_url)
+        return limit, declared.rule
+
+    @cached_property
+    def form(self) -> ChangeForm:
+        limit, rule = self.declared
+        form = self.form_class(self.data, limit=limit, per=rule.per)
+        form.initial = {"key": self.request.GET.get("key", "")}
+        if "number" in form.fields and rule.give_up_after:
+            form.fields["number"].help_text = _("How many tasks may run at once while the breaker is closed.")
+        return form
+
+    def is_ready(self) -> bool:
+        if not (self.has_page or self.form.is_valid()):
+            raise Refusal(" ".join(visible(error) for errors in self.form.errors.values() for error in errors))
+        return self.form.is_valid()
+
+    def context(self) -> dict[str, Any]:
+        limit, rule = self.declared
+        query = databases.query_params(self.database)
+        return {
+            "title": f"{self.form.title}: {visible(limit.name)}",
+            "description": _("In the code: %s") % limit_text.describe_rule(rule),
+            "trail": self.model_admin.breadcrumbs((visible(limit.name), self.back), **query),
+        }
+
+    def perform(self) -> Result:
+        return self.form.save()
+
+
+class ChangeFunction(ChangeLimit):
+    """Pauses or resumes a function."""
+
+    @property
+    def back(self) -> str:
+        return links.with_query(self.model_admin.changelist_url, databases.query_params(self.database))
+
+    @cached_property
+    def form(self) -> ChangeForm:
+        functions = {queue_data.make_key(each.backend, each.name): each for each in _pausable_functions(self.database)}
+        return self.form_class(self.data, functions=functions)
+
+    def context(self) -> dict[str, Any]:
+        trail = self.model_admin.breadcrumbs(**databases.query_params(self.database))
+        return {"title": _("Pause a function"), "trail": trail}
+
+
+def parse_limit_id(object_id: str) -> Subject | None:
+    """Return the limit that a URL refers to, or None if the backend in the URL does not support limits."""
+    backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
+    alias = queue_data.database_for_backend(backend)
+    return Subject(alias, backend, limit) if alias else None
+
+
+def _pausable_functions(alias: str) -> Iterator[Subject]:
+    """Yield every function that is imported in this process, uses a limit, or has been paused."""
+    for backend in queue_data.configured_queues(alias):
+        limited_functions = [
+            function
+            for limit in limits.declared_limits(sql.on(alias), backend).values()
+            for function in limit.functions
+        ]
+        paused_functions = (
+            Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
+        )
+        for function in sorted({*registry.imported(backend), *limited_functions, *paused_functions}):
+            yield Subject(alias, backend, function, is_function=True)
+
+
+def _entry(subject: Subject, message: str) -> audit.Entry:
     key = queue_data.make_key(subject.backend, subject.name)
     if subject.is_function:
         key, message = FUNCTIONS_LOG_ID, f"{subject.name}: {message}"
     elif subject.value:
         message = _redact_key(subject.name, f"{message}{_KEY_SEPARATOR}{subject.value}")
-    audit.log_change(user, Limit, key, subject.name, message, databases.now(subject.database))
+    return audit.Entry(Limit, key, subject.name, message)
 
 
 def history_entries(key: str, now: datetime, name: str = "") -> Iterator[tuple[str, str, str]]:

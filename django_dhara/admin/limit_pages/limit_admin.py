@@ -1,37 +1,33 @@
-"""Admin views for limits: the list of limits and paused functions, a limit's detail page, and the forms."""
+"""Admin views for limits: the list of limits and paused functions, and a limit's detail page."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
-from typing import Any
+from functools import partial
+from typing import Any, ClassVar
 
-from django.contrib import messages
 from django.contrib.admin.utils import quote, unquote
-from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import path
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_dhara.access import redaction
 from django_dhara.admin import databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.limit_pages import changes, limit_text
-from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID, ChangeForm
+from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID
 from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import format_name, relative_time_html, visible
-from django_dhara.database import sql
 from django_dhara.humanize import format_number
 from django_dhara.limits.keys import format_key_value
-from django_dhara.limits.overrides import Subject
-from django_dhara.models import Limit, Override
+from django_dhara.models import Limit
 from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
-from django_dhara.tasks import registry
 
 #: The number of limit keys per page, and the maximum number of running tasks and of held tasks to list.
 KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
@@ -45,16 +41,11 @@ class LimitAdmin(DetailAdmin):
     """
 
     names = PAGES[Limit].names
-
-    def get_urls(self) -> list[Any]:
-        limit_view = self.admin_site.admin_view(self.change_limit_view)
-        function_view = self.admin_site.admin_view(self.change_function_view)
-        return [
-            path("pause/", function_view, {"verb": "pause"}, "dhara_limit_pause_function"),
-            path("resume/", function_view, {"verb": "resume"}, "dhara_limit_resume_function"),
-            *(path(f"<path:object_id>/{verb}/", limit_view, {"verb": verb}, f"dhara_limit_{verb}") for verb in FORMS),
-            *super().get_urls(),
-        ]
+    routed_actions: ClassVar = {
+        **{verb: partial(changes.ChangeLimit, form_class=form) for verb, form in FORMS.items()},
+        **{f"{verb}_function": partial(changes.ChangeFunction, form_class=FORMS[verb]) for verb in ("pause", "resume")},
+    }
+    missing = gettext_lazy("Limit %s does not exist.")
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> None:
         """Return None, because these pages look up limits by name and never load a single `Limit` row."""
@@ -75,7 +66,7 @@ class LimitAdmin(DetailAdmin):
 
     def _list_context(self, request: HttpRequest, alias: str, summaries: list[LimitsSummary]) -> dict[str, Any]:
         now, site, query = databases.now(alias), self.admin_site.name, databases.query_params(alias)
-        verbs = [verb for verb in ("pause", "resume") if self._has_form_permission(request, verb)]
+        verbs = [verb for verb in ("pause", "resume") if self.offers(request, verb)]
         statuses = {
             "paused": (_("Paused"), lambda limit: limit.whole.change.pause or limit.paused_keys),
             "changed": (_("Changed"), lambda limit: limit.whole.change.number or limit.changed_keys),
@@ -106,7 +97,7 @@ class LimitAdmin(DetailAdmin):
 
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a limit, or of one of its keys if the URL has a `key` parameter."""
-        if (limit := _parse_limit_id(object_id)) is None:
+        if (limit := changes.parse_limit_id(object_id)) is None:
             return self._limit_not_found(request, object_id)
         requested_key, page_number = _requested_key(request, limit.name), _requested_page(request)
         try:
@@ -156,9 +147,7 @@ class LimitAdmin(DetailAdmin):
             "held_tasks": self._task_rows(request, alias, limit.name, detail.waiters, now),
             "max_tasks": MAX_TASKS_SHOWN,
             "action_urls": {
-                verb: self._limit_url(limit.backend, limit.name, verb)
-                for verb in FORMS
-                if self._has_form_permission(request, verb)
+                verb: self._limit_url(limit.backend, limit.name, verb) for verb in FORMS if self.offers(request, verb)
             },
             "entries": [*changes.history_entries(queue_data.make_key(limit.backend, limit.name), now, limit.name)],
         }
@@ -196,88 +185,13 @@ class LimitAdmin(DetailAdmin):
             for task in tasks
         ]
 
-    def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
-        """Change, reset, pause or resume a limit or one of its keys."""
-        if not self._has_form_permission(request, verb):
-            raise PermissionDenied
-        limit = _parse_limit_id(object_id)
-        declared_limit = (
-            limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
-        )
-        if limit is None or declared_limit is None:
-            return self._limit_not_found(request, object_id)
-        form = FORMS[verb](request.POST if request.method == "POST" else None, limit=limit, per=declared_limit.rule.per)
-        form.initial = {"key": request.GET.get("key", "")}
-        if verb == "number" and declared_limit.rule.give_up_after:
-            form.fields["number"].help_text = _("How many tasks may run at once while the breaker is closed.")
-        back_url = self._limit_url(limit.backend, limit.name)
-        context = {
-            "title": f"{form.title}: {visible(limit.name)}",
-            "description": _("In the code: %s") % limit_text.describe_rule(declared_limit.rule),
-            "trail": self.breadcrumbs((visible(limit.name), back_url), **databases.query_params(limit.database)),
-        }
-        return self._process_form(request, form, back_url, context)
-
-    def change_function_view(self, request: HttpRequest, verb: str) -> HttpResponse:
-        """Pause or resume a function."""
-        if not self._has_form_permission(request, verb):
-            raise PermissionDenied
-        alias = databases.selected_alias(request)
-        back_url = links.with_query(self.changelist_url, databases.query_params(alias))
-        functions = {
-            queue_data.make_key(subject.backend, subject.name): subject for subject in _pausable_functions(alias)
-        }
-        context = {"title": _("Pause a function"), "trail": self.breadcrumbs(**databases.query_params(alias))}
-        form = FORMS[verb](request.POST if request.method == "POST" else None, functions=functions)
-        return self._process_form(request, form, back_url, context)
-
-    def _process_form(
-        self, request: HttpRequest, form: ChangeForm, back_url: str, context: dict[str, Any]
-    ) -> HttpResponse:
-        if form.is_valid():
-            level, message = form.save(request.user)
-        elif form.title:
-            context = {"title": form.title, "form": form, "back": back_url, **context}
-            return self.render_page(request, "admin/dhara/form.html", context)
-        elif form.is_bound:
-            level = messages.ERROR
-            message = " ".join(visible(error) for errors in form.errors.values() for error in errors)
-        else:
-            return self.handle_non_post(request, back_url)
-        return self.redirect_with_message(request, message, level, back_url)
-
-    def _has_form_permission(self, request: HttpRequest, verb: str) -> bool:
-        return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)
-
     def _limit_not_found(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if object_id == FUNCTIONS_LOG_ID:  # the admin's "Recent actions" box links to this id
             return HttpResponseRedirect(self.changelist_url)
-        return self.redirect_with_warning(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
+        return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
 
     def _limit_url(self, backend: str, limit: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"limit_{verb}", quote(queue_data.make_key(backend, limit)))
-
-
-def _parse_limit_id(object_id: str) -> Subject | None:
-    """Return the limit that a URL refers to, or None if the backend in the URL does not support limits."""
-    backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
-    alias = queue_data.database_for_backend(backend)
-    return Subject(alias, backend, limit) if alias else None
-
-
-def _pausable_functions(alias: str) -> Iterator[Subject]:
-    """Yield every function that is imported in this process, uses a limit, or has been paused."""
-    for backend in queue_data.configured_queues(alias):
-        limited_functions = [
-            function
-            for limit in limits.declared_limits(sql.on(alias), backend).values()
-            for function in limit.functions
-        ]
-        paused_functions = (
-            Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
-        )
-        for function in sorted({*registry.imported(backend), *limited_functions, *paused_functions}):
-            yield Subject(alias, backend, function, is_function=True)
 
 
 def _requested_key(request: HttpRequest, name: str) -> str:

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from inspect import getdoc
 from typing import TYPE_CHECKING, Any
 
-from django.contrib import admin, messages
-from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib import admin
 from django.contrib.admin.sites import all_sites
-from django.contrib.contenttypes.models import ContentType
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.db.models import QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_dhara.admin import audit
+from django_dhara.admin.actions.action import Action, Refusal, Result
 from django_dhara.admin.model_actions import page
 from django_dhara.admin.model_actions.selection import Enqueued, RowTask
 from django_dhara.admin.text import format_number
-from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.errors import ArgumentsError, DharaError
+from django_dhara.tasks import shards
 from django_dhara.tasks.arguments import bind_arguments
 
 if TYPE_CHECKING:
@@ -41,7 +45,7 @@ def task_action(
     description: StrOrPromise | None = None,
     permissions: Sequence[str] = ("change",),
     name: str | None = None,
-) -> Callable[[Any, HttpRequest, QuerySet[Any]], None]:
+) -> Callable[[Any, HttpRequest, QuerySet[Any]], HttpResponse]:
     """Return a `ModelAdmin` action that enqueues a task for each selected row.
 
     The function's first parameter receives the row's primary key, or the instance if it is annotated with the model.
@@ -66,8 +70,8 @@ def task_action(
         description=description or summary.replace("%", "%%"),
         permissions=[permissions] if isinstance(permissions, str) else permissions,
     )
-    def action(model_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-        _perform(row_task, action.__name__, model_admin, request, queryset)
+    def action(model_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse:
+        return EnqueueForRows(model_admin, request, row_task, action.__name__, queryset).respond()
 
     action.__name__ = name or short_name
     vars(action)["row_task"] = row_task
@@ -91,20 +95,45 @@ def _check_task(row_task: RowTask) -> None:
         ) from None
 
 
-def _perform(row_task: RowTask, name: str, model_admin: Any, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-    try:
-        with row_task.atomic():
-            enqueued = row_task.enqueue(request, queryset)
-            _log(request, row_task.task, queryset, enqueued.rows)
-    except (DharaError, InvalidTask) as error:
-        model_admin.message_user(request, _("Nothing was enqueued: %s") % error, messages.ERROR)
-        return
-    if not enqueued.rows:
-        model_admin.message_user(request, _("Nothing was enqueued, because no rows are selected."), messages.WARNING)
-        return
-    url = page.progress_page_url(model_admin, name, enqueued.result) if enqueued.result else ""
-    link = format_html(' <a href="{}">{}</a>', url, _("Show progress")) if url else ""
-    model_admin.message_user(request, format_html("{}{}", _summary(enqueued), link), messages.SUCCESS)
+class EnqueueForRows(Action):
+    """Django's admin has already checked the user's permissions, and selected the rows."""
+
+    def __init__(
+        self, model_admin: Any, request: HttpRequest, row_task: RowTask, name: str, queryset: QuerySet[Any]
+    ) -> None:
+        super().__init__(model_admin, request)
+        self.row_task, self.name, self.queryset = row_task, name, queryset
+        # A shard refuses an enqueue while another database has an open transaction with writes.
+        self.is_atomic = bool(self.database) and not shards.is_sharded(row_task.task.backend)
+
+    def is_allowed(self) -> bool:
+        return True
+
+    @cached_property
+    def database(self) -> str:
+        """The database of the task's backend, or "" if that is not Dhara's. Of shards, one without a transaction."""
+        backends = (task_backends[alias] for alias in shards.expand(self.row_task.task.backend))
+        aliases = [backend.settings.database for backend in backends if isinstance(backend, DharaBackend)]
+        return str(min(aliases, key=lambda alias: connections[alias].in_atomic_block, default=""))
+
+    def perform(self) -> Result:
+        try:
+            with self.row_task.atomic():
+                enqueued = self.row_task.enqueue(self.request, self.queryset)
+        except (DharaError, InvalidTask) as error:
+            raise Refusal(_("Nothing was enqueued: %s") % error) from None
+        if not enqueued.rows:
+            raise Refusal(_("Nothing was enqueued, because no rows are selected."))
+        url = page.progress_page_url(self.model_admin, self.name, enqueued.result) if enqueued.result else ""
+        link = format_html(' <a href="{}">{}</a>', url, _("Show progress")) if url else ""
+        return Result(format_html("{}{}", _summary(enqueued), link), self._entries(enqueued.rows))
+
+    def _entries(self, count: int) -> list[audit.Entry]:
+        model, function = self.queryset.model, self.row_task.task.module_path
+        if count <= MAX_LOGGED_ROWS and (rows := [*self.queryset]):
+            return [audit.entry_for(row, f"Enqueued {function}.") for row in rows]
+        name = f"{count} {model._meta.verbose_name_plural}"  # noqa: SLF001
+        return [audit.Entry(model, None, name, f"Enqueued {function} for {count} rows.")]
 
 
 def _summary(enqueued: Enqueued) -> str:
@@ -112,20 +141,6 @@ def _summary(enqueued: Enqueued) -> str:
     text = ngettext("%s task was enqueued.", "%s tasks were enqueued.", new) % format_number(new)
     duplicates = ngettext("%s was already in the queue.", "%s were already in the queue.", old) % format_number(old)
     return f"{text} {duplicates}" if old else text
-
-
-def _log(request: HttpRequest, task: DjangoTask, queryset: QuerySet[Any], count: int) -> None:
-    user_id: Any = request.user.pk
-    if count <= MAX_LOGGED_ROWS:
-        LogEntry.objects.log_actions(user_id, queryset, CHANGE, f"Enqueued {task.module_path}.")
-        return
-    LogEntry.objects.create(
-        user_id=user_id,
-        content_type=ContentType.objects.get_for_model(queryset.model, for_concrete_model=False),
-        object_repr=f"{count} {queryset.model._meta.verbose_name_plural}"[:200],  # noqa: SLF001
-        action_flag=CHANGE,
-        change_message=f"Enqueued {task.module_path} for {count} rows.",
-    )
 
 
 @checks.register(checks.Tags.admin)

@@ -1,36 +1,32 @@
-"""Admin views for queues: the list, the detail page, and pausing and resuming."""
+"""Admin views for queues: the list and the detail page."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote as url_quote
 from urllib.parse import urlencode
 
-from django.contrib import messages
 from django.contrib.admin.utils import quote, unquote
-from django.core.exceptions import PermissionDenied
-from django.db import transaction
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara import stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MemoryList
-from django_dhara.admin.queue_pages import history, queue_data
+from django_dhara.admin.queue_pages import changes, history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, visible, worker_name
 from django_dhara.humanize import NO_BREAK, format_duration, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
-from django_dhara.operate import tasks as operations
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
@@ -48,17 +44,8 @@ class QueueAdmin(DetailAdmin):
     """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
 
     names = PAGES[Queue].names
-
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("<path:object_id>/pause/", self.button_view, "dhara_queue_pause", paused=True),
-            self.admin_path("<path:object_id>/resume/", self.button_view, "dhara_queue_resume", paused=False),
-            *super().get_urls(),
-        ]
-
-    def may_pause(self, request: HttpRequest) -> bool:
-        has_permission: bool = request.user.has_perm(f"{self.opts.app_label}.pause_queue")
-        return has_permission and self.has_view_permission(request)
+    routed_actions: ClassVar = {"pause": changes.Pause, "resume": changes.Resume}
+    missing = gettext_lazy("Queue %s does not exist.")
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list of queues. POST requests are not allowed."""
@@ -85,9 +72,10 @@ class QueueAdmin(DetailAdmin):
 
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a queue."""
-        queues, row = self._find_queue(request, unquote(object_id))
+        key = unquote(object_id)
+        queues, row = queue_data.find_queue(queue_data.database_for_key(key, databases.selected_alias(request)), key)
         if row is None:
-            return self.redirect_with_warning(request, _("Queue %s does not exist.") % visible(unquote(object_id)))
+            return self.redirect_with_warning(request, self.missing_message(key))
         formatted_queue = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
@@ -101,35 +89,6 @@ class QueueAdmin(DetailAdmin):
         }
         return self.render_page(request, "admin/dhara/queue/page.html", context)
 
-    def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
-        """Pause or resume a queue. Only POST requests make a change, and `admin_view()` checks their CSRF token."""
-        if request.method != "POST":
-            return self.handle_non_post(request, self.object_url(object_id))
-        if not self.may_pause(request):
-            raise PermissionDenied
-        queues, row = self._find_queue(request, unquote(object_id))
-        if row is None:
-            raise Http404
-        was_changed = set_paused(request.user, queues.database, row, paused=paused)
-        # Delete the queue's row if the queue is unused, so that a misspelled queue name does not stay in the list.
-        may_remove = not paused and bool(queue_data.database_for_backend(row.backend))
-        was_removed = may_remove and operations.delete_unused_queue(row.queue, backend=row.backend)
-        message = _pause_message(paused=paused, changed=was_changed, removed=was_removed) % visible(row.queue)
-        self.message_user(request, message, messages.SUCCESS if was_changed else messages.WARNING)
-        if "list" in request.POST or was_removed:
-            return HttpResponseRedirect(f"{self.changelist_url}?{urlencode({databases.PARAMETER: queues.database})}")
-        return HttpResponseRedirect(self._queue_url(queues, row))
-
-    def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
-        """Find a queue by its key.
-
-        The queue is looked up in its backend's database, or in the selected database if the backend is not in TASKS.
-        """
-        key_parts = queue_data.parse_key(key)
-        alias = queue_data.database_for_backend(key_parts[0]) if key_parts else None
-        queues = queue_data.load_queues(alias or databases.selected_alias(request), key_parts and key_parts[1])
-        return queues, queues.find(key_parts) if key_parts else None
-
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
         may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
         tasks_url = links.admin_url(self.admin_site.name, "task_changelist") if may_view_tasks else ""
@@ -139,7 +98,7 @@ class QueueAdmin(DetailAdmin):
             site=self.admin_site.name,
             address=self._queue_url(queues, row),
             button=self._queue_url(queues, row, "resume" if row.paused_at else "pause")
-            if self.may_pause(request)
+            if self.offers(request, "pause")
             else "",
             tasks=tasks_url,
             database=queues.database,
@@ -170,27 +129,6 @@ class QueueAdmin(DetailAdmin):
         """
         query = {} if queue_data.database_for_backend(row.backend) else {databases.PARAMETER: queues.database}
         return links.with_query(self.object_url(quote(row.key), view), query)
-
-
-def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool:
-    """Pause or resume a queue and log the change. Return False if it was already in that state."""
-    with transaction.atomic(using=database):
-        when = operations.set_paused(row.queue, paused=paused, backend=row.backend, database=database)
-        if when is not None:
-            audit.log_change(user, Queue, row.key, row.queue, "Paused." if paused else "Resumed.", when)
-    return when is not None
-
-
-def _pause_message(*, paused: bool, changed: bool, removed: bool) -> str:
-    if removed:
-        return _("Queue %s was resumed. It is no longer listed, because it is not in use.")
-    if changed:
-        return (
-            _("Queue %s is paused: workers will not claim any more tasks from it.")
-            if paused
-            else _("Queue %s was resumed.")
-        )
-    return _("Queue %s was already paused.") if paused else _("Queue %s was not paused.")
 
 
 class FormattedQueue:

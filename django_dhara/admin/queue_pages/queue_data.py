@@ -203,3 +203,15 @@ def _load_pause_times(database: str) -> dict[Name, datetime | None]:
     """
     rows = Queue.objects.using(database).order_by(F("paused_at").desc(nulls_last=True), "backend", "name")
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}
+
+
+def database_for_key(key: str, default: str) -> str:
+    """Return the database of a key's backend, or `default` if that backend is not in TASKS."""
+    key_parts = parse_key(key)
+    return (database_for_backend(key_parts[0]) if key_parts else None) or default
+
+
+def find_queue(alias: str, key: str) -> tuple[QueueData, QueueRow | None]:
+    key_parts = parse_key(key)
+    queues = load_queues(alias, key_parts and key_parts[1])
+    return queues, queues.find(key_parts) if key_parts else None

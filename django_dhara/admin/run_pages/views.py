@@ -2,37 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import cached_property
 from typing import Any
 from urllib.parse import urlencode
-from uuid import UUID, uuid4
+from uuid import UUID
 
-from django.contrib import messages
-from django.contrib.admin.models import ADDITION, CHANGE, LogEntry
-from django.core.exceptions import PermissionDenied
+from django.contrib.admin.models import ADDITION
 from django.db.models import TextField, Value
 from django.db.models.functions import Cast, Coalesce
 from django.http import HttpRequest, HttpResponse
-from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
-from django.views.decorators.http import require_http_methods
 
 from django_dhara import enqueue_many, hooks
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.starts import may_start
 from django_dhara.access.stored_call import StoredCall
-from django_dhara.admin import databases
-from django_dhara.admin.calls import ShownCall, load_call, show_handlers
+from django_dhara.admin import audit, databases
+from django_dhara.admin.actions.action import Refusal, Result
+from django_dhara.admin.calls import ShownCall, show_handlers
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import describe, find_offered_task, offered_tasks
 from django_dhara.admin.run_pages.options_form import RunOptionsForm
-from django_dhara.admin.task_list.copies import UnexpectedRepeat, describe_copying, refuse_repeats, repeat_warnings
-from django_dhara.admin.text import format_name, missing_task_message, visible
+from django_dhara.admin.task_list.actions import ActionOnTask
+from django_dhara.admin.task_list.consequences import (
+    UnexpectedRepeat,
+    describe_copying,
+    refuse_repeats,
+    repeat_warnings,
+)
+from django_dhara.admin.text import format_name, visible
 from django_dhara.encoding import stored_options
-from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import DharaError, PayloadError
 from django_dhara.lifecycle.resolve import BY_HAND
 from django_dhara.models import Task as Row
@@ -40,27 +43,19 @@ from django_dhara.operate.handlers import failure_handlers
 from django_dhara.schedules.slots import as_metadata, parse_slot
 from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
-from django_dhara.tasks import Call, Task, parameters, registry, routing
+from django_dhara.tasks import Call, parameters, registry, routing
 from django_dhara.tasks.backends import backend_of
 
 
 class RunAdmin(ReadOnlyAdmin):
-    """Provides "Run a task" and "Edit and run again"."""
-
-    def get_urls(self) -> list[Any]:
-        form_view = require_http_methods(["GET", "HEAD", "POST"])
-        return [
-            self.admin_path("run/", form_view(self.run_view), "dhara_task_run"),
-            self.admin_path("<uuid:task_id>/edit/", form_view(self.edit_view), "dhara_task_edit"),
-            *super().get_urls(),
-        ]
+    """Decides who may run which tasks by hand."""
 
     def may_run(self, request: HttpRequest, task: Any = None) -> bool:
         """Return whether the user may run this task by hand or, if `task` is None, any task at all.
 
         Override this method to give different users different functions. It also applies to their schedules.
         """
-        return request.user.has_perm("dhara.enqueue_task") and self.has_view_permission(request)
+        return self.may(request, "enqueue_task")
 
     def edit_url(self, request: HttpRequest, row: Any) -> str:
         """Return the URL of "Edit and run again" for a finished task, or "" if that is not available to the user."""
@@ -70,127 +65,187 @@ class RunAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         return super().changelist_view(request, {"may_run": self.may_run(request, None), **(extra_context or {})})
 
-    def run_view(self, request: HttpRequest) -> HttpResponse:
-        """Show the list of functions, or the form for the function that the URL names."""
-        if not self.may_run(request, None):
-            raise PermissionDenied
-        if "function" not in request.GET:
-            return self._render_functions(request)
-        task = find_offered_task(request.GET["function"])
-        if task is None or not may_start(request, task, self.admin_site):
-            return self.redirect_with_warning(request, _not_offered_message(request.GET["function"]), request.path)
-        context = {"title": _("Run %s") % ShownCall(task.module_path).name, "back": request.path}
-        return self._handle_run_form(
-            request, task, {**context, "trail": self.breadcrumbs((_("Run a task"), request.path))}
-        )
 
-    def _render_functions(self, request: HttpRequest) -> HttpResponse:
-        query = request.GET.get("q", "")
-        rows = [_function_row(task) for task in offered_tasks().values() if may_start(request, task, self.admin_site)]
+class RunTask(ActionOnTask):
+    """Shows the list of functions, or the form for the function that the URL names."""
+
+    template, has_page, is_kept_for_back = "admin/dhara/task/run.html", True, True
+    #: The task that is run again, and its arguments.
+    original: Any = None
+    stored: StoredCall | None = None
+
+    def is_allowed(self) -> bool:
+        return bool(self.model_admin.may_run(self.request, None))
+
+    def respond(self) -> HttpResponse:
+        if self.object_id or "function" in self.request.GET or not self.is_allowed():
+            return super().respond()
+        request, query = self.request, self.request.GET.get("q", "")
+        rows = [_function_row(task) for task in offered_tasks().values() if self._may_start(task)]
         context = {
             "title": _("Run a task"),
-            "trail": self.breadcrumbs(),
+            "trail": self.model_admin.breadcrumbs(),
             "query": query,
             "has_functions": bool(rows),
             "functions": [row for row in rows if all(word in row["text"] for word in query.casefold().split())],
             "import_error": visible(registry.import_error()),
         }
-        return self.render_page(request, "admin/dhara/task/functions.html", context)
+        response: HttpResponse = self.model_admin.render_page(request, "admin/dhara/task/functions.html", context)
+        return response
 
-    def edit_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """Show the form that adds a new task with the arguments of an existing one."""
-        return self.with_original(request, task_id, self._handle_edit_form)
+    def _may_start(self, task: Any) -> bool:
+        return task is not None and may_start(self.request, task, self.model_admin.admin_site)
 
-    def with_original(self, request: HttpRequest, task_id: UUID, view: Callable[..., HttpResponse]) -> HttpResponse:
-        """If the user may run an existing task's function, call `view` with the function, the row and a context."""
-        if not self.may_run(request, None):
-            raise PermissionDenied
-        found = self.get_object(request, str(task_id))
-        row: Any = found and _load_with_payload(found)
+    @cached_property
+    def function(self) -> Any:
+        if not self._may_start(task := find_offered_task(self.request.GET["function"])):
+            raise Refusal(_not_offered_message(self.request.GET["function"]))
+        return task
+
+    @cached_property
+    def database(self) -> str:
+        """A sharded function has no database until its arguments are known."""
+        return database_for_backend(self.function.backend) or super().database
+
+    @property
+    def back(self) -> str:
+        return super().back if self.object_id else self.request.path
+
+    @cached_property
+    def arguments(self) -> ArgumentsForm:
+        return ArgumentsForm(self.function, self.data, self.stored, Chooser(self.request, self.model_admin.admin_site))
+
+    @cached_property
+    def form(self) -> Any:
+        return RunOptionsForm(self.function, self.data, self.original)
+
+    def is_ready(self) -> bool:
+        return True
+
+    def context(self) -> dict[str, Any]:
+        return {
+            "title": _("Run %s") % ShownCall(self.function.module_path).name,
+            "trail": self.model_admin.breadcrumbs((_("Run a task"), self.back)),
+            "function": format_name(self.function.module_path),
+            "arguments": self.arguments,
+            "summary": list_errors(self.arguments, self.form),
+        }
+
+    def perform(self) -> Result | None:
+        configured = self.form.build_task()
+        call = self.arguments.bind(configured or self.function)
+        try:
+            return self._enqueue(call) if call and configured else None
+        except databases.TooSlow:
+            self.arguments.add_error(None, _("The database is busy. Try again."))
+        except DharaError as error:
+            self.arguments.reject(error)
+        return None
+
+    def _enqueue(self, call: Call) -> Result:
+        if self.original:
+            routing.check_same_shard(self.stored.to_call() if self.stored else Call(self.function), call)
+        with databases.time_limit(backend_of(call.task).settings.database, TIMEOUT_SECONDS):
+            [result] = enqueue_many([call])
+            url = self.model_admin.object_url(result.id)
+            if result.duplicate:
+                message = _("No task was added, because the function is unique and already has an equal task.")
+                # With `replace=True`, the existing task may have taken the new arguments.
+                is_replaced = getattr(getattr(call.task, "unique", None), "replace", False)
+                row = Row(id=result.id, function=call.task.module_path)
+                return Result(message, [audit.entry_for(row, "Enqueued again by hand.")] * is_replaced, False, url)
+            entries = self.record(Row(id=result.id, function=call.task.module_path))
+        return Result(_("The task was enqueued."), entries, url=url)
+
+    def record(self, task: Row) -> list[audit.Entry]:
+        """Return the log entries. They leave out the values, because that log is neither redacted nor pruned."""
+        return [audit.entry_for(task, "Started by hand.", ADDITION)]
+
+
+class ActionOnOriginal(RunTask):
+    """A form that begins with the function and the arguments of an existing task."""
+
+    is_kept_for_back = False
+    #: Whether an argument that is another task's result stays one.
+    keeps_results = False
+
+    @cached_property
+    def database(self) -> str:
+        return str(self.task.database)
+
+    @cached_property
+    def original(self) -> Any:
+        rows = Row.objects.using(self.database).defer("payload", "result", "progress", "checkpoint")
+        row: Any = rows.annotate(payload_text=Cast("payload", TextField())).filter(pk=self.task.pk).first()
         if row is None:
-            return self.redirect_with_warning(request, missing_task_message(task_id))
-        row.database, page, task = found.database, self.object_url(task_id), find_offered_task(row.function)
-        if (
-            task is None
-            or not may_start(request, task, self.admin_site)
-            or database_for_backend(row.backend) != row.database
-        ):
-            return self.redirect_with_warning(request, _not_offered_message(row.function), page)
-        warnings = repeat_warnings(row.database, [row.pk] * (row.state in REVIVABLE))
-        context = {
-            "back": page,
-            "trail": self.breadcrumbs((str(load_call(row)), page)),
-            "database": row.database,
+            raise Refusal(self.model_admin.missing_message(self.object_id), self.model_admin.changelist_url)
+        row.database = self.database
+        return row
+
+    @cached_property
+    def function(self) -> Any:
+        task = find_offered_task(self.original.function)
+        if not self._may_start(task) or database_for_backend(self.original.backend) != self.database:
+            raise Refusal(_not_offered_message(self.original.function))
+        return task
+
+    @cached_property
+    def stored(self) -> StoredCall | None:  # type: ignore[override]
+        """The original's arguments, or None if they have been erased or are invalid."""
+        row, keeps = self.original, self.keeps_results
+        try:
+            call = StoredCall(self.function, row.function, row.payload_text, keeps_results=keeps, metadata=row.metadata)
+        except PayloadError:
+            return None
+        return None if stored_options.retention(row.metadata).erased else call
+
+    def context(self) -> dict[str, Any]:
+        row = self.original
+        warnings = repeat_warnings(self.database, [row.pk] * (row.state in REVIVABLE))
+        return super().context() | {
+            "trail": self.trail,
+            "database": self.database,
             **warnings,
             "is_unwarned": row.state in REVIVABLE and not any(warnings.values()),
-            "handlers": show_handlers(row.database, failure_handlers(row.database, [row.pk])),
+            "handlers": show_handlers(self.database, failure_handlers(self.database, [row.pk])),
+            **self.own_context(),
         }
-        return view(request, task, row, context)
 
-    def _handle_edit_form(self, request: HttpRequest, task: Any, row: Any, context: dict[str, Any]) -> HttpResponse:
-        stored = read_arguments(task, row)
-        context |= {
-            "title": _("Edit and run again"),
-            "notices": [*_describe_original(row, stored)],
-            "copying": [*describe_copying(row.database, [row.pk])],
-            "correct": row.state in REVIVABLE and self.object_url(row.pk, "correct"),
-        }
+    def own_context(self) -> dict[str, Any]:
+        raise NotImplementedError
+
+
+class RunAgain(ActionOnOriginal):
+    """Adds a new task with the arguments of an existing one."""
+
+    def respond(self) -> HttpResponse:
         with hooks.replaying(dict.fromkeys(hooks.TENANT_HOOKS)):  # the tenant and the locale are the original's
-            return self._handle_run_form(request, task, context, row, stored)
+            return super().respond()
 
-    def _handle_run_form(
-        self,
-        request: HttpRequest,
-        task: Any,
-        context: dict[str, Any],
-        row: Any = None,
-        stored: StoredCall | None = None,
-    ) -> HttpResponse:
-        data = request.POST if request.method == "POST" else None
-        arguments = ArgumentsForm(task, data, stored, Chooser(request, self.admin_site))
-        options = RunOptionsForm(task, data, row)
-        configured = options.build_task()
-        call = arguments.bind(_with_submission_key(configured or task, request))
-        if call and configured and (response := self._enqueue_by_hand(request, call, arguments, row)):
-            return response
-        context = {
-            **context,
-            "function": format_name(task.module_path),
-            "arguments": arguments,
-            "form": options,
-            "summary": list_errors(arguments, options),
-            "is_edit": row is not None,
-            "hidden": {"submission": request.POST.get("submission") or uuid4().hex},
+    def own_context(self) -> dict[str, Any]:
+        row = self.original
+        return {
+            "title": _("Edit and run again"),
+            "notices": [*_describe_original(row, self.stored)],
+            "copying": [*describe_copying(self.database, [row.pk])],
+            "correct": row.state in REVIVABLE and self.model_admin.object_url(row.pk, "correct"),
+            "is_edit": True,
         }
-        return self.render_page(request, "admin/dhara/task/run.html", context)
 
-    def _enqueue_by_hand(
-        self, request: HttpRequest, call: Call, form: ArgumentsForm, original: Any
-    ) -> HttpResponse | None:
-        """Enqueue the call and redirect to its task. If that fails, add an error to the form and return None."""
-        alias = backend_of(call.task).settings.database
-        try:
-            if original is not None:
-                routing.check_same_shard(form.stored.to_call() if form.stored else Call(form.task), call)
-            with databases.time_limit(alias, TIMEOUT_SECONDS):
-                [result] = enqueue_many([call])
-                if not result.duplicate:
-                    _record(request.user, Row(id=result.id, function=call.task.module_path), form, original)
-                    if original is not None and "unwarned" in request.POST:
-                        _refuse_repeat(alias, original.pk, UUID(result.id))
-        except databases.TooSlow:
-            form.add_error(None, _("The database is busy. Try again."))
-            return None
-        except DharaError as error:
-            form.reject(error)
-            return None
-        if not result.duplicate:
-            level, message = messages.SUCCESS, _("The task was enqueued.")
-        elif getattr(call.task, "unique", None):
-            level, message = messages.WARNING, _("An equal task was already waiting, so none was added.")
-        else:
-            level, message = messages.WARNING, _("You have already sent this form. This is the task that it added.")
-        return self.redirect_with_message(request, message, level, self.object_url(result.id))
+    def record(self, task: Row) -> list[audit.Entry]:
+        original = self.original
+        key = Coalesce("idempotency_key", Value(f"{BY_HAND}{task.pk}"))  # the key identifies the task as a copy
+        copy = Row.objects.using(self.database).filter(pk=task.pk)
+        copy.update(parent_id=original.pk, idempotency_key=key)
+        if slot := parse_slot(original.metadata):  # the copy does the work of the same period
+            copy.update(metadata=(copy.values_list("metadata", flat=True).get() or {}) | as_metadata(slot))
+        if "unwarned" in self.request.POST:
+            _refuse_repeat(self.database, original.pk, UUID(str(task.pk)))
+        changes = f"Changed: {', '.join(self.arguments.changed_data) or 'nothing'}."
+        return [
+            audit.entry_for(task, f"Started by hand from task {original.pk}. {changes}", ADDITION),
+            audit.entry_for(original, f"Run again as task {task.pk}. {changes}"),
+        ]
 
 
 def _refuse_repeat(alias: str, original_id: UUID, copy_id: UUID) -> None:
@@ -215,20 +270,6 @@ def _not_offered_message(function: str) -> str:
     return _("The function %s cannot be run from the admin. It is not listed under “Run a task”.") % visible(function)
 
 
-def _load_with_payload(task: Any) -> Any:
-    rows = Row.objects.using(task.database).defer("payload", "result", "progress", "checkpoint")
-    return rows.annotate(payload_text=Cast("payload", TextField())).filter(pk=task.pk).first()
-
-
-def read_arguments(task: Any, row: Any, *, keeps_results: bool = False) -> StoredCall | None:
-    """Return the arguments of a task, or None if they have been erased or are invalid."""
-    try:
-        stored = StoredCall(task, row.function, row.payload_text, keeps_results=keeps_results, metadata=row.metadata)
-    except PayloadError:
-        return None
-    return None if stored_options.retention(row.metadata).erased else stored
-
-
 def _describe_original(row: Any, stored: StoredCall | None) -> Iterator[str]:
     """Yield the facts about a task that might keep the user from running it again."""
     if stored is None:
@@ -242,31 +283,3 @@ def _describe_original(row: Any, stored: StoredCall | None) -> Iterator[str]:
             "The original task is part of a flow, but the new task is not. Tasks that wait for the original will keep "
             "waiting."
         )
-
-
-def _with_submission_key(task: Any, request: HttpRequest) -> Any:
-    """Add an idempotency key, so that a double click or a reload does not enqueue a second task.
-
-    The key covers the random token of the form and everything that was entered. A user who goes back and changes a
-    value therefore gets a new task. A unique task cannot have a key.
-    """
-    if not isinstance(task, Task) or task.unique or not request.POST.get("submission"):
-        return task
-    entered = sorted(item for item in request.POST.items() if item[0] != "csrfmiddlewaretoken")
-    digest = salted_hmac("django_dhara.admin.run", compact([request.path, entered]), algorithm="sha256")
-    return task.using(idempotency_key=BY_HAND + digest.hexdigest()[:32])
-
-
-def _record(user: Any, task: Row, form: ArgumentsForm, original: Any) -> None:
-    """Write the admin's log. The entries leave out the values, because that log is neither redacted nor pruned."""
-    if original is None:
-        LogEntry.objects.log_actions(user.pk, [task], ADDITION, "Started by hand.")
-        return
-    key = Coalesce("idempotency_key", Value(f"{BY_HAND}{task.pk}"))  # the key identifies the task as a copy
-    copy = Row.objects.using(original.database).filter(pk=task.pk)
-    copy.update(parent_id=original.pk, idempotency_key=key)
-    if slot := parse_slot(original.metadata):  # the copy does the work of the same period
-        copy.update(metadata=(copy.values_list("metadata", flat=True).get() or {}) | as_metadata(slot))
-    changes = f"Changed: {', '.join(form.changed_data) or 'nothing'}."
-    LogEntry.objects.log_actions(user.pk, [task], ADDITION, f"Started by hand from task {original.pk}. {changes}")
-    LogEntry.objects.log_actions(user.pk, [original], CHANGE, f"Run again as task {task.pk}. {changes}")

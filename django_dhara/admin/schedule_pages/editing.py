@@ -1,24 +1,23 @@
-"""Views for adding and editing schedules in the admin."""
+"""The admin's actions that add and edit schedules."""
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
-from django.contrib import messages
-from django.contrib.admin.utils import quote, unquote
-from django.core.exceptions import PermissionDenied
+from django.contrib.admin.utils import unquote
 from django.db import IntegrityError, transaction
 from django.db.models import F
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_dhara.access import starts
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.admin import audit, databases
+from django_dhara.admin.actions.action import Action, Refusal, Result
 from django_dhara.admin.forms import list_errors
-from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
 from django_dhara.admin.text import visible
@@ -41,91 +40,92 @@ class Conflict(Exception):
         self.field, self.message = field, message
 
 
-class EditingAdmin(DetailAdmin):
-    """The views for adding and editing schedules. Only schedules that were added in the admin can be edited."""
+def may_edit(model_admin: Any, request: HttpRequest, row: Any) -> bool:
+    """Whether the user may edit this schedule.
 
-    add_form_template = "admin/dhara/schedule/form.html"
+    Only schedules that were added in the admin are editable. Changes to any other schedule would be overwritten by
+    the code that defines it. The user must also be allowed to run its function, unless that no longer exists.
+    """
+    if not model_admin.may(request, "change_schedule") or row.source != Schedule.Source.ADMIN:
+        return False
+    task, site = registry.try_resolve(row.function), model_admin.admin_site
+    return starts.may_start(request, task, site) if task else starts.may_run(request, None, site)
 
-    def has_add_permission(self, request: HttpRequest) -> bool:
-        has_permission = request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
-        return has_permission and starts.may_run(request, None, self.admin_site)
 
-    def may_edit(self, request: HttpRequest, row: Any) -> bool:
-        """Whether the user may edit this schedule.
+class AddSchedule(Action):
+    template, has_page, label = "admin/dhara/schedule/form.html", True, gettext_lazy("Add a schedule")
+    row: Any = None
 
-        Only schedules that were added in the admin are editable. Changes to any other schedule would be overwritten by
-        the code that defines it. The user must also be allowed to run its function, unless that no longer exists.
-        """
-        has_permission = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
-        if not has_permission or row.source != Schedule.Source.ADMIN:
-            return False
-        task, site = registry.try_resolve(row.function), self.admin_site
-        return starts.may_start(request, task, site) if task else starts.may_run(request, None, site)
+    def is_allowed(self) -> bool:
+        return bool(self.model_admin.has_add_permission(self.request))
 
-    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        if not self.has_add_permission(request):
-            raise PermissionDenied
-        return self._edit(request, None, _("Add a schedule"))
+    @property
+    def back(self) -> str:
+        return super().back if self.object_id else str(self.model_admin.changelist_url)
 
-    def edit_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        row = self.find(request, object_id)
-        if row is None:
-            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
-        if not self.may_edit(request, row):
-            raise PermissionDenied
-        return self._edit(request, row, _("Edit"))
+    @cached_property
+    def form(self) -> ScheduleForm:
+        site = self.model_admin.admin_site
+        may_start = partial(starts.may_start, self.request, site=site)
+        return ScheduleForm(self.data, row=self.row, may_start=may_start, chooser=Chooser(self.request, site))
 
-    def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
-        may_start = partial(starts.may_start, request, site=self.admin_site)
-        data = request.POST if request.method == "POST" else None
-        form = ScheduleForm(data, row=row, may_start=may_start, chooser=Chooser(request, self.admin_site))
-        if form.is_bound and form.is_valid() and "preview" not in request.POST:
-            try:
-                schedule = save(request.user, form)
-            except Conflict as conflict:
-                form.add_error(conflict.field, conflict.message)
-            else:
-                message = _("Schedule %s was saved.") % visible(schedule.name)
-                url = self.schedule_url(schedule_data.make_key(form.backend.settings.database, schedule.pk))
-                return self.redirect_with_message(request, message, messages.SUCCESS, url)
-        return self._render_form(request, form, row, title)
+    def is_ready(self) -> bool:
+        return self.form.is_valid() and "preview" not in self.request.POST
 
-    def _render_form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
-        recurrence = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
-        alias = row.database if row else databases.selected_alias(request)
-        page_url = self.schedule_url(row.key) if row else ""
+    def context(self) -> dict[str, Any]:
+        form, row = self.form, self.row
         errors = [error for field in ("cron", "time_zone", "interval") for error in form[field].errors]
-        return self.render_schedule_page(
-            request,
-            "form",
-            title=title,
-            form=form,
-            preview_errors=[*errors, *(recurrence.warnings() if recurrence else ())],
-            runs=schedule_text.preview(recurrence, databases.now(alias)) if recurrence else None,
-            trail=self.breadcrumbs((visible(row.name), page_url)) if row else self.breadcrumbs(),
-            back=page_url or self.changelist_url,
-            media=self.media + form.media,
-            summary=list_errors(form, form.arguments),
+        recurrence = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
+        return {
+            "title": self.label,
+            "preview_errors": [*errors, *(recurrence.warnings() if recurrence else ())],
+            "runs": schedule_text.preview(recurrence, databases.now(self.database)) if recurrence else None,
+            "trail": self.model_admin.breadcrumbs(*[(visible(row.name), self.back)] if row else ()),
+            "media": self.model_admin.media + form.media,
+            "summary": list_errors(form, form.arguments),
+        }
+
+    def perform(self) -> Result | None:
+        try:
+            schedule = save(self.form)
+        except Conflict as conflict:
+            self.form.add_error(conflict.field, conflict.message)
+            return None
+        key = schedule_data.make_key(self.form.backend.settings.database, schedule.pk)
+        if self.row and schedule.revision == self.row.revision:
+            return Result(
+                _("Schedule %s was not changed, because it already has these values.") % visible(schedule.name)
+            )
+        logged = f"Changed: {', '.join(_changed_fields(self.form)) or 'its stored call'}." if self.row else "Added."
+        entry, url = audit.Entry(Schedule, key, schedule.name, logged), self.model_admin.schedule_url(key)
+        return Result(_("Schedule %s was saved.") % visible(schedule.name), [entry], url=url)
+
+
+class EditSchedule(AddSchedule):
+    label = gettext_lazy("Edit")
+
+    def is_allowed(self) -> bool:
+        model_admin, request = self.model_admin, self.request
+        return bool(
+            model_admin.has_view_permission(request) and (not self.found or may_edit(model_admin, request, self.found))
         )
 
-    def render_schedule_page(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
-        return self.render_page(request, f"admin/dhara/schedule/{template}.html", context)
+    @cached_property
+    def found(self) -> Any:
+        return schedule_data.find(unquote(self.object_id), databases.selected_alias(self.request))
 
-    def find(self, request: HttpRequest, object_id: str) -> Any:
-        return schedule_data.find(unquote(object_id), databases.selected_alias(request))
+    @property
+    def row(self) -> Any:
+        if (row := self.found) is None:
+            raise Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.model_admin.changelist_url)
+        return row
 
-    def schedule_url(self, key: str, verb: str = "change") -> str:
-        """Return the URL of the view named by `verb` for the schedule with this key."""
-        return self.object_url(quote(key), verb)
+    @cached_property
+    def database(self) -> str:
+        return str(self.found.database if self.found else databases.selected_alias(self.request))
 
 
-def missing_schedule_message(key: object) -> str:
-    return _("Schedule %s does not exist.") % visible(key)
-
-
-def save(user: Any, form: ScheduleForm) -> Schedule:
+def save(form: ScheduleForm) -> Schedule:
     """Save a valid form.
 
     Raises:
@@ -147,9 +147,6 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         schedule = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and schedule.revision > 1:
             raise Conflict("name", duplicate_name_message())  # another request created it in the meantime
-        log_message = f"Changed: {', '.join(_changed_fields(form)) or 'nothing'}." if form.row else "Added."
-        key = schedule_data.make_key(database, schedule.pk)
-        audit.log_change(user, Schedule, key, schedule.name, log_message, databases.now(database))
     return schedule
 
 

@@ -1,32 +1,32 @@
-"""Admin views for schedules: the list, the detail page, and the actions to run, pause, resume and delete them."""
+"""Admin views for schedules: the list and the detail page."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.contrib.admin.utils import unquote
-from django.core.exceptions import PermissionDenied
+from django.contrib.admin.utils import quote, unquote
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
-from django.utils.html import format_html, format_html_join
+from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara.access import starts
 from django_dhara.admin import databases, links
-from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
+from django_dhara.admin.lists import BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
+from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.schedule_pages import schedule_data
-from django_dhara.admin.schedule_pages.changes import ACTIONS, ScheduleAction, apply_action
-from django_dhara.admin.schedule_pages.editing import EditingAdmin, missing_schedule_message
+from django_dhara.admin.schedule_pages.changes import BUTTONS
+from django_dhara.admin.schedule_pages.editing import AddSchedule, EditSchedule, may_edit
 from django_dhara.admin.schedule_pages.profile import format_last_run, page_context
-from django_dhara.admin.schedule_pages.schedule_text import badges, format_times
-from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html, visible
+from django_dhara.admin.schedule_pages.schedule_text import format_times, joined_badges
+from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html
 from django_dhara.models import Schedule
 
 #: The number of past runs (slots) on each page of a schedule's history.
@@ -78,11 +78,7 @@ class ScheduleChangeList(BoundedChangeList):
             row.may_view_tasks = may_view_tasks
 
 
-def _joined_badges(row: Any) -> SafeString:
-    return format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
-
-
-class ScheduleAdmin(EditingAdmin):
+class ScheduleAdmin(DetailAdmin):
     names = PAGES[Schedule].names
     escaped_fields = ("name",)
     list_display = ("name_", "times_", "next_", "last_")
@@ -91,7 +87,9 @@ class ScheduleAdmin(EditingAdmin):
     search_fields = ("name", "function")
     search_help_text = gettext_lazy("Search by name or function.")
     ordering = ("backend", "name")
-    actions = ("run_now", "pause", "resume", "remove")
+    routed_actions: ClassVar = {"edit": EditSchedule, **BUTTONS}
+    list_actions = BUTTONS
+    missing = gettext_lazy("Schedule %s does not exist.")
 
     # The list page
 
@@ -100,13 +98,6 @@ class ScheduleAdmin(EditingAdmin):
         return rows
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of schedules.
-
-        If the user is not allowed to use any of the actions, respond to a POST with a 403 instead of Django's "No
-        action selected" message.
-        """
-        if request.method == "POST" and not any(self.may(request, action) for action in ACTIONS.values()):
-            raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
     @admin.display(description=gettext_lazy("schedule"))
@@ -114,7 +105,7 @@ class ScheduleAdmin(EditingAdmin):
         """Show the schedule's name and status. The function is also shown if it differs from the name."""
         link = links.link_or_text(self.schedule_url(row.key), format_name(row.name, NAME_LENGTH))
         function = format_name(row.function) if row.function != row.name else ""
-        return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, _joined_badges(row))
+        return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, joined_badges(row))
 
     @admin.display(description=gettext_lazy("times"))
     def times_(self, row: Any) -> SafeString:
@@ -132,110 +123,35 @@ class ScheduleAdmin(EditingAdmin):
     def last_(self, row: Any) -> SafeString | str:
         return format_last_run(row, self.admin_site.name if row.may_view_tasks else None)
 
-    # Actions
+    # The other pages
 
-    def may(self, request: HttpRequest, verb: ScheduleAction) -> bool:
-        """Whether the user has permission both to view schedules and to perform the action."""
-        return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return self.may(request, "add_schedule") and starts.may_run(request, None, self.admin_site)
 
-    def has_run_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, ACTIONS["run"])
+    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
+        return AddSchedule(self, request).respond()
 
-    def has_pause_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, ACTIONS["pause"])
-
-    def has_remove_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, ACTIONS["remove"])
-
-    @admin.action(description=ACTIONS["run"].label, permissions=["run"])
-    def run_now(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._handle_action(request, ACTIONS["run"], queryset)
-
-    @admin.action(description=ACTIONS["pause"].label, permissions=["pause"])
-    def pause(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._handle_action(request, ACTIONS["pause"], queryset)
-
-    @admin.action(description=ACTIONS["resume"].label, permissions=["pause"])
-    def resume(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._handle_action(request, ACTIONS["resume"], queryset)
-
-    @admin.action(description=ACTIONS["remove"].label, permissions=["remove"])
-    def remove(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._handle_action(request, ACTIONS["remove"], queryset)
-
-    def _handle_action(
-        self, request: HttpRequest, action: ScheduleAction, queryset: QuerySet[Any]
-    ) -> HttpResponse | None:
-        rows = list(queryset[:MAX_ROWS])
-        schedule_data.attach_details(databases.selected_alias(request), rows)
-        if action.question and "confirmed" not in request.POST:
-            return self._render_confirmation(request, action, rows)
-        self._apply_and_report(request, action, rows)
-        return None
-
-    def _render_confirmation(
-        self, request: HttpRequest, action: ScheduleAction, rows: list[Any], /, **context: Any
-    ) -> HttpResponse:
-        return self.confirm(
-            request,
-            action.question_for(len(rows)),
-            rows,
-            description=action.warning,
-            subjects=[(_joined_badges(row), format_name(row.name), format_times(row)) for row in rows],
-            is_dangerous=action.permission == "delete_schedule",
-            **context,
-        )
-
-    def _apply_and_report(self, request: HttpRequest, action: ScheduleAction, rows: Iterable[Any]) -> None:
-        for level, message in apply_action(request.user, action, rows):
-            self.message_user(request, message, level)
-
-    # The detail page
-
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("<path:object_id>/edit/", self.edit_view, "dhara_schedule_edit"),
-            *(
-                self.admin_path(f"<path:object_id>/{verb}/", self.button_view, f"dhara_schedule_{verb}", verb=verb)
-                for verb in ACTIONS
-            ),
-            *super().get_urls(),
-        ]
-
-    def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
-        """Handle the POST request from a button on the detail page. `admin_view()` checks the CSRF token."""
-        if request.method != "POST":
-            return self.handle_non_post(request, self.schedule_url(unquote(object_id)))
-        if not self.may(request, ACTIONS[verb]):
-            raise PermissionDenied
-        row = self.find(request, object_id)
-        if row is None:
-            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
-        back_url = self.schedule_url(row.key)
-        if verb == "remove" and "confirmed" not in request.POST:
-            return self._render_confirmation(
-                request, ACTIONS[verb], [row], back=back_url, trail=self.breadcrumbs((visible(row.name), back_url))
-            )
-        self._apply_and_report(request, ACTIONS[verb], [row])
-        return HttpResponseRedirect(back_url if self.find(request, object_id) else self.changelist_url)
+    def schedule_url(self, key: str, verb: str = "change") -> str:
+        """Return the URL of the view named by `verb` for the schedule with this key."""
+        return self.object_url(quote(key), verb)
 
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a schedule."""
-        row = self.find(request, object_id)
+        row = schedule_data.find(unquote(object_id), databases.selected_alias(request))
         if row is None:
-            return self.redirect_with_warning(request, missing_schedule_message(unquote(object_id)))
+            return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
         slots = CappedPaginator(schedule_data.history(row), SLOTS_PER_PAGE).get_page(request.GET.get("p"))
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         context = {
             **page_context(row, slots, site),
             "buttons": [
                 (action.label, self.schedule_url(row.key, key), action.look)
-                for key, action in ACTIONS.items()
-                if action.applies(row) and self.may(request, action)
+                for key, action in BUTTONS.items()
+                if action.applies(row) and self.offers(request, key)
             ],
-            "edit": self.schedule_url(row.key, "edit") if self.may_edit(request, row) else "",
+            "edit": self.schedule_url(row.key, "edit") if may_edit(self, request, row) else "",
         }
-        return self.render_schedule_page(request, "page", **context, **extra_context)
+        return self.render_page(request, "admin/dhara/schedule/page.html", {**context, **extra_context})
 
 
 replace_stand_in(Schedule, ScheduleAdmin)

@@ -6,12 +6,15 @@ Validation is delegated to `cron()`, `every()`, `bind()` and `schedules.set()`, 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
 from functools import cache
 from typing import Any
 from zoneinfo import available_timezones
 
 from django import forms
 from django.forms.widgets import Script
+from django.utils import timezone
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -25,14 +28,15 @@ from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.conf.shards import all_shards
+from django_dhara.database.times import to_utc
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.payload import check_text
-from django_dhara.errors import PayloadError
+from django_dhara.errors import PayloadError, ScheduleError
 from django_dhara.models import Schedule
 from django_dhara.schedules import contexts
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.tasks import Call, registry
-from django_dhara.tasks.recurrence import MISSED, Recurrence, cron, every, get_time_zone
+from django_dhara.tasks.recurrence import MAX_INTERVAL, MIN_INTERVAL, MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import is_sharded
 
@@ -53,6 +57,15 @@ _DATE_AND_TIME = forms.SplitDateTimeWidget(
     date_attrs={"type": "date", "aria-label": gettext_lazy("Date")},  # type: ignore[dict-item]
     time_attrs={"type": "time", "step": "1", "aria-label": gettext_lazy("Time")},  # type: ignore[dict-item]
 )
+
+
+class WallClockField(forms.SplitDateTimeField):
+    """A date and a time without a zone. The form gives it the zone of the schedule."""
+
+    def compress(self, data_list: Any) -> datetime | None:
+        with timezone.override(UTC):  # it has no gaps
+            value = super().compress(data_list)
+        return value and value.replace(tzinfo=None)
 
 
 class IntervalWidget(forms.MultiWidget):
@@ -78,7 +91,10 @@ class IntervalField(forms.MultiValueField):
     def compress(self, data: list[Any]) -> float | None:
         """Return the length of the interval in seconds."""
         number, unit = data or (None, None)
-        return None if number is None else float(number * _SECONDS[unit or "minutes"])
+        seconds = None if number is None else float(number * _SECONDS[unit or "minutes"])
+        if seconds is not None and not MIN_INTERVAL.total_seconds() <= seconds <= MAX_INTERVAL.total_seconds():
+            raise forms.ValidationError(_("Enter an interval between one second and %s days.") % MAX_INTERVAL.days)
+        return seconds
 
     def clean(self, value: Any) -> Any:
         """Return None if the number is left blank, regardless of the selected unit."""
@@ -111,17 +127,19 @@ class ScheduleForm(TaskOptionsForm):
         ),
     )
     interval = IntervalField(label=gettext_lazy("Or every"), required=False)
-    start = forms.SplitDateTimeField(
+    start = WallClockField(
         label=gettext_lazy("Start"),
         required=False,
         widget=_DATE_AND_TIME,
-        help_text=gettext_lazy("The schedule does not run before this time. Intervals are measured from this time."),
+        help_text=gettext_lazy(
+            "The schedule does not run before this time, in its own time zone. Intervals are measured from this time."
+        ),
     )
-    end = forms.SplitDateTimeField(
+    end = WallClockField(
         label=gettext_lazy("End"),
         required=False,
         widget=_DATE_AND_TIME,
-        help_text=gettext_lazy("The schedule does not run after this time."),
+        help_text=gettext_lazy("The schedule does not run after this time, in its own time zone."),
     )
     overlap = forms.ChoiceField(
         label=gettext_lazy("If the previous task has not finished"),
@@ -282,12 +300,13 @@ class ScheduleForm(TaskOptionsForm):
         """
         data: Any = self.cleaned_data
         options: Any = {}
+        with self._report_errors_on("time_zone"):
+            zone = get_time_zone(data.get("time_zone", ""))
+            data |= {field: data[field].replace(tzinfo=zone) for field in ("start", "end") if data.get(field)}
         for field in ("start", "end", "missed", "jitter"):
             with self._report_errors_on(field):
                 options[field] = data.get(field) or (None if field in ("start", "end") else 0)
                 cron(_VALID_CRON, **{field: options[field]})
-        with self._report_errors_on("time_zone"):
-            get_time_zone(data.get("time_zone", ""))
         with self._report_errors_on("overlap"):
             options["overlap"] = data.get("overlap")
             cron(_VALID_CRON, missed=options["missed"], overlap=options["overlap"])
@@ -328,6 +347,13 @@ def _time_zone_names() -> list[str]:
     return sorted(available_timezones())
 
 
+def _wall_clock(when: datetime | None, zone_name: str) -> datetime | None:
+    zone = get_time_zone("")
+    with suppress(ScheduleError):  # this server does not know the stored zone, so the user must enter another
+        zone = get_time_zone(zone_name)
+    return when and to_utc(when).astimezone(zone).replace(tzinfo=None)
+
+
 def _initial_data(row: Any) -> dict[str, Any]:
     task = registry.try_resolve(row.function)
     return {
@@ -336,8 +362,8 @@ def _initial_data(row: Any) -> dict[str, Any]:
         "cron": row.cron,
         "time_zone": row.time_zone,
         "interval": row.every_seconds,
-        "start": row.starts_at,
-        "end": row.ends_at,
+        "start": _wall_clock(row.starts_at, row.time_zone),
+        "end": _wall_clock(row.ends_at, row.time_zone),
         "overlap": "allow" if row.may_overlap else "skip",
         "missed": row.makes_up,
         "jitter": row.jitter_seconds,

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils import timezone
 from django.utils.dates import WEEKDAYS, WEEKDAYS_ABBR
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -188,3 +188,7 @@ def badges(row: Any) -> list[SafeString]:
     if row.next_slot is None:
         return [colored_label("canceled", "■", _("Ended"))]
     return [colored_label("completed", "✓", _("Active"))]
+
+
+def joined_badges(row: Any) -> SafeString:
+    return format_html_join(" ", "{}", ((badge,) for badge in badges(row)))

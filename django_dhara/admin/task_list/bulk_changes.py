@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from http import HTTPStatus
-from typing import Any
-from uuid import UUID
+from typing import Any, ClassVar
 
-from django.contrib import admin, messages
-from django.contrib.admin.models import ADDITION, CHANGE, LogEntry
+from django.contrib import admin
+from django.contrib.admin.models import ADDITION
 from django.contrib.auth import get_user_model
-from django.core.exceptions import PermissionDenied, ValidationError
+from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, JsonResponse
+from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.template.loader import render_to_string
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -22,7 +20,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, override
 
 from django_dhara import search
-from django_dhara.admin import databases, links
+from django_dhara.admin import audit, databases, links
+from django_dhara.admin.actions.action import Action, Result
 from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
@@ -42,68 +41,45 @@ MAX_REMAINING = 100_000
 _ACTIONS_BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
 
-def has_action_permission(request: HttpRequest, verb: TaskAction) -> bool:
-    """Return whether the user has the permission that the given action requires."""
-    return bool(request.user.has_perm(f"dhara.{verb.permission}"))
-
-
 def is_available(site: str) -> bool:
     """Return whether this admin site has the bulk change pages, which are needed to run a bulk change."""
     return bool(links.admin_url(site, "bulkchange_changelist"))
 
 
-def detail_url(site: str, change: BulkChange) -> str:
-    """Return the URL of the page that runs a bulk change."""
-    return links.admin_url(site, "bulkchange_change", change.pk)
-
-
 def format_match_count(found: search.MatchCount) -> str:
-    """Format a number of matches, such as "12", "about 5,012,345", "more than 10,000" or "at least 7"."""
+    """Format a number of matches, such as "12", "about 5,012,345" or "at least 7", or return "" if it is unknown."""
     if not found.more:
         return format_number(found.number)
     if found.estimate and found.estimate > found.number:
         return _("about %s") % format_number(found.estimate)
     if found.number >= search.MAX_COUNTED:
         return _("more than %s") % format_number(found.number)
-    return _("at least %s") % format_number(found.number) if found.number else _("an unknown number")
+    return _("at least %s") % format_number(found.number) if found.number else ""
 
 
-def start_bulk_change(
-    request: HttpRequest, alias: str, requested_change: RequestedChange, asked: search.Search
-) -> BulkChange:
-    """Create a bulk change and record it in the admin log.
-
-    Args:
-        requested_change: the change that the user requested.
-        asked: the search that selects the tasks to change.
-    """
-    user = request.user
+def start(user: Any, alias: str, requested: RequestedChange, asked: search.Search) -> tuple[BulkChange, audit.Entry]:
+    """Create a bulk change of the tasks that match a search, and return it with its log entry."""
     change = bulk.create(
         alias,
-        requested_change.verb.change,
+        requested.verb.change,
         asked,
-        requested_change.arguments,
-        reason=requested_change.reason,
-        user_id=requested_change.user_id,
+        requested.arguments,
+        reason=requested.reason,
+        user_id=user.pk,
         user_name=user.get_username(),
     )
-    _write_log_entry(
-        requested_change.user_id,
-        change,
-        ADDITION,
-        lambda: f"Began: {requested_change.verb.label}, all that match. {visible(requested_change.reason)}",
-    )
-    return change
+    with override("en"):
+        message = f"Began: {requested.verb.label}, all that match. {visible(requested.reason)}"
+    return change, audit.entry_for(change, message.strip(), ADDITION)
 
 
 def _action_of(change: Any) -> TaskAction | None:
     return operations.CONTINUE if "accept_changes" in change.arguments else _ACTIONS_BY_CHANGE.get(change.verb)
 
 
-def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write an admin log entry. The message is not translated, because it is stored in the database."""
+def _ending_entry(change: BulkChange, word: str) -> audit.Entry:
     with override("en"):
-        LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
+        return audit.entry_for(change, f"{word}: {result_summary(change)}")
 
 
 def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
@@ -118,8 +94,66 @@ def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
 
 def _log_changed_tasks(alias: str, author: Any, change: BulkChange, tally: ChangeResult) -> None:
     reason = f"{change.reason} (bulk change {change.pk})".strip()
-    requested_change = RequestedChange(_action_of(change), author, change.arguments, reason)  # type: ignore[arg-type]
-    operations.log_changes(requested_change, alias, tally)
+    requested_change = RequestedChange(_action_of(change), change.arguments, reason)  # type: ignore[arg-type]
+    audit.write(author, operations.log_entries(requested_change, alias, tally), databases.now(alias))
+
+
+class Stop(Action):
+    """Stops a bulk change. That needs the permission of the change's own action."""
+
+    @cached_property
+    def change(self) -> Any:
+        return self.model_admin.get_object(self.request, self.object_id)
+
+    @cached_property
+    def database(self) -> str:
+        return str(self.change.database)
+
+    def is_allowed(self) -> bool:
+        verb = self.change and _action_of(self.change)
+        return bool(verb and self.model_admin.may(self.request, verb.permission))
+
+    def perform(self) -> Result:
+        is_stopped = bulk.stop(self.database, self.change.pk)
+        change = BulkChange.objects.using(self.database).get(pk=self.change.pk)
+        if not is_stopped:
+            return Result(_("The bulk change had already ended: %s") % result_summary(change))
+        message = _("The bulk change was stopped: %s") % result_summary(change)
+        return Result(message, [_ending_entry(change, "Stopped")])
+
+
+class Step(Stop):
+    """Runs a bulk change for about half a second. Its page sends this form again and again.
+
+    `bulk.step()` has its own transaction, which includes the log entries. They name the user who started the change.
+    """
+
+    is_atomic, is_repeatable = False, True
+
+    def perform(self) -> Result:
+        alias, author = self.database, _log_user_id(self.request, self.change)
+        try:
+            change = bulk.step(alias, self.change.pk, on_changed=partial(_log_changed_tasks, alias, author))
+        except databases.TooSlow:
+            return self._fail(_("This bulk change cannot continue, because its search timed out."))
+        except search.SearchError as error:  # for example, redaction was enabled after the change started
+            reason = _("This bulk change cannot continue, because its search is no longer allowed: %s")
+            return self._fail(reason % visible(error))
+        if self.change.finished_at is None and change.finished_at is not None:
+            audit.write(author, [_ending_entry(change, "Ended")], change.finished_at)
+        if not _accepts_json(self.request):
+            return Result("")
+        change.database = alias  # type: ignore[attr-defined]
+        context = self.model_admin.progress_context(self.request, change)
+        html = render_to_string("admin/dhara/bulkchange/progress.html", context, self.request)
+        # The page compares "stand" across responses, to notice that another browser is running the steps.
+        answer = {"goes_on": context["in_progress"], "html": html, "stand": to_utc(change.changed_at).isoformat()}
+        return Result("", page=JsonResponse(answer))
+
+    def _fail(self, reason: str) -> Result:
+        advice = _("Stop this bulk change and start a new one with a different search.")
+        page = JsonResponse({"detail": f"{reason} {advice}"}, status=HTTPStatus.CONFLICT)
+        return Result(f"{reason} {advice}", page=page if _accepts_json(self.request) else None)
 
 
 class BulkChangeAdmin(DetailAdmin):
@@ -133,6 +167,7 @@ class BulkChangeAdmin(DetailAdmin):
     search_fields = ("search", "reason", "user_name")
     search_help_text = gettext_lazy("Search by query, reason or user.")
     list_per_page = 50
+    routed_actions: ClassVar = {"step": Step, "stop": Stop}
 
     class Media:
         js = ("dhara/bulk.js",)
@@ -152,13 +187,6 @@ class BulkChangeAdmin(DetailAdmin):
         searches = queryset.order_by().values_list("search", flat=True).distinct() if search_term else ()
         visible_changes = queryset.exclude(search__in=[*filter(_is_redacted, searches)])
         return super().get_search_results(request, visible_changes, search_term)
-
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("<uuid:change_id>/step/", self.step_view, "dhara_bulkchange_step"),
-            self.admin_path("<uuid:change_id>/stop/", self.stop_view, "dhara_bulkchange_stop"),
-            *super().get_urls(),
-        ]
 
     # Columns of the list page
 
@@ -200,7 +228,7 @@ class BulkChangeAdmin(DetailAdmin):
         context = {
             "title": action_label(change),
             "database": change.database,
-            **self._progress_context(request, change),
+            **self.progress_context(request, change),
             **extra_context,
         }
         return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
@@ -210,7 +238,7 @@ class BulkChangeAdmin(DetailAdmin):
         query = search_after_change(change)
         return links.task_list_url(self.admin_site.name, change.database, q=str(query)) if query else ""
 
-    def _progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
+    def progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
         verb, in_progress, is_redacted = _action_of(change), is_in_progress(change), _is_redacted(change.search)
         processed_count, posted_total = change.looked_at, request.POST.get("all", "")
@@ -228,7 +256,7 @@ class BulkChangeAdmin(DetailAdmin):
             "tasks": "" if is_redacted else links.task_list_url(self.admin_site.name, change.database, q=change.search),
             "changed": "" if in_progress or is_redacted else self._changed_tasks_url(change),
             "in_progress": in_progress,
-            "can_continue": bool(verb and in_progress and has_action_permission(request, verb)),
+            "can_continue": bool(verb and in_progress and self.may(request, verb.permission)),
             "left": remaining_text,
             "done": processed_count,
             "done_shown": format_number(processed_count),
@@ -246,69 +274,6 @@ class BulkChangeAdmin(DetailAdmin):
         except (databases.TooSlow, search.SearchError):
             return 0, ""
         return (0 if matches.more else matches.number), format_match_count(matches)
-
-    def step_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
-        """Run the bulk change for about half a second. The detail page posts to this view repeatedly."""
-        change = self._get_change_for_post(request, change_id)
-        if isinstance(change, HttpResponse):
-            return change
-        alias, author = change.database, _log_user_id(request, change)
-        try:
-            updated_change: Any = bulk.step(alias, change.pk, on_changed=partial(_log_changed_tasks, alias, author))
-        except databases.TooSlow:
-            return self._error_response(
-                request, change, _("This bulk change cannot continue, because its search timed out.")
-            )
-        except search.SearchError as error:  # for example, redaction was enabled after the change started
-            reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
-            return self._error_response(request, change, reason)
-        if change.finished_at is None and updated_change.finished_at is not None:
-            _write_log_entry(author, updated_change, CHANGE, lambda: f"Ended: {result_summary(updated_change)}")
-        return self._progress_response(request, change.pk)
-
-    def _error_response(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
-        advice = _("Stop this bulk change and start a new one with a different search.")
-        message = f"{reason} {advice}"
-        if _accepts_json(request):
-            return JsonResponse({"detail": message}, status=HTTPStatus.CONFLICT)
-        return self.redirect_with_message(request, message, messages.ERROR, self.object_url(change.pk))
-
-    def stop_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
-        """Stop the bulk change."""
-        change = self._get_change_for_post(request, change_id)
-        if isinstance(change, HttpResponse):
-            return change
-        if bulk.stop(change.database, change.pk):
-            stopped_change = BulkChange.objects.using(change.database).get(pk=change.pk)
-            _write_log_entry(
-                request.user.pk, stopped_change, CHANGE, lambda: f"Stopped: {result_summary(stopped_change)}"
-            )
-        return self._progress_response(request, change.pk)
-
-    def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
-        """Return the bulk change that a POST request refers to. For any other method, return an `HttpResponse`.
-
-        Raise `PermissionDenied` if the user may not perform the bulk change's action.
-        """
-        if request.method != "POST":
-            return self.handle_non_post(request, self.object_url(change_id))
-        change = self.get_object(request, str(change_id)) if self.has_view_permission(request) else None
-        verb = _action_of(change) if change else None
-        if verb is None or not has_action_permission(request, verb):
-            raise PermissionDenied
-        return change
-
-    def _progress_response(self, request: HttpRequest, id_: UUID) -> HttpResponse:
-        """Return the progress section as JSON if the request came from JavaScript. Otherwise, redirect to the page."""
-        if not _accepts_json(request):
-            return HttpResponseRedirect(self.object_url(id_))
-        change = self.get_object(request, str(id_))
-        context = self._progress_context(request, change)
-        html = render_to_string("admin/dhara/bulkchange/progress.html", context, request)
-        # The "stand" key holds the time when the bulk change was last updated. The page's JavaScript compares this
-        # value across responses to detect whether the bulk change has stalled.
-        changed_at = to_utc(change.changed_at).isoformat()
-        return JsonResponse({"goes_on": context["in_progress"], "html": html, "stand": changed_at})
 
 
 def _accepts_json(request: HttpRequest) -> bool:

@@ -27,10 +27,10 @@ from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.limit_pages.limit_text import describe_outage
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.objects import load_objects
+from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.registration import PAGES
 from django_dhara.admin.task_list import bulk_changes, filters, hints
-from django_dhara.admin.task_list.actions import TaskActionsAdmin
-from django_dhara.admin.task_list.operations import CANCEL, RETRY
+from django_dhara.admin.task_list.operations import CANCEL, RETRY, VERBS
 from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import (
     attempts_allowed,
@@ -205,7 +205,7 @@ class TaskChangeList(BoundedChangeList):
     @cached_property
     def actions(self) -> Sequence[tuple[str, Any]]:  # type: ignore[override]
         task_admin: Any = self.model_admin
-        return [(action.name, action.label) for action in task_admin.allowed_actions(self.request)]
+        return [(name, verb.label) for name, verb in VERBS.items() if task_admin.offers(self.request, name)]
 
     @property
     def kept(self) -> list[tuple[str, str]]:
@@ -393,7 +393,7 @@ def _timing_cell(task: Any) -> SafeString | str:
     )
 
 
-class TaskListAdmin(TaskActionsAdmin):
+class TaskListAdmin(ReadOnlyAdmin):
     """The list of tasks in Django's admin."""
 
     names = PAGES[Task].names
@@ -409,8 +409,3 @@ class TaskListAdmin(TaskActionsAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.LARGE_COLUMNS).annotate(now=Now())
         return tasks
-
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
-        if request.method == "POST":
-            return self.handle_list_action(request)
-        return super().changelist_view(request, extra_context)

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.contrib.admin.models import CHANGE, DELETION, LogEntry
-from django.db import transaction
+from django.contrib.admin.models import CHANGE, DELETION
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy, override
 
-from django_dhara.admin.task_list.copies import refuse_repeats
+from django_dhara.admin import audit
+from django_dhara.admin.actions.action import Result, summarize
+from django_dhara.admin.actions.rows import MISSING_TEXT
+from django_dhara.admin.task_list.consequences import refuse_repeats
 from django_dhara.admin.text import format_number, visible
 from django_dhara.database import sql
 from django_dhara.humanize import format_duration
@@ -27,8 +28,6 @@ from django_dhara.states import StepState
 from django_dhara.steps.records import display_name
 from django_dhara.steps.waiting import current_waits
 
-#: The maximum number of tasks to change in one statement. Each statement runs in its own transaction.
-CHUNK_SIZE = 1000
 #: The result for a finished task of which only the parts were changed, and the log messages for Cancel and Retry.
 _SUBTASKS, _SUBTASK_MESSAGES = "subtasks", ("Canceled its unfinished subtasks.", "Retried its canceled subtasks.")
 
@@ -37,7 +36,6 @@ _BUSY = ngettext_lazy(
     "%(count)s are locked by another operation (try again)",
     "count",
 )
-_MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exist", "count")
 _STOPPING = ngettext_lazy(
     "%(count)s has canceled subtasks that are still running (try again)",
     "%(count)s have canceled subtasks that are still running (try again)",
@@ -48,7 +46,18 @@ _SUPERSEDED = ngettext_lazy(
     "%(count)s were replaced by a newer job with the same idempotency keys",
     "count",
 )
-_SKIPPED = {bulk.BUSY: _BUSY, bulk.MISSING: _MISSING, bulk.STOPPING: _STOPPING, bulk.SUPERSEDED: _SUPERSEDED}
+_DOOMED = ngettext_lazy(
+    "%(count)s would be canceled again at once, because of the tasks that it waits for",
+    "%(count)s would be canceled again at once, because of the tasks that they wait for",
+    "count",
+)
+_SKIPPED = {
+    bulk.BUSY: _BUSY,
+    bulk.MISSING: MISSING_TEXT,
+    bulk.STOPPING: _STOPPING,
+    bulk.SUPERSEDED: _SUPERSEDED,
+    bulk.DOOMED: _DOOMED,
+}
 _SPREAD = ngettext_lazy("%(count)s task spread over %(time)s", "%(count)s tasks spread over %(time)s", "count")
 
 
@@ -285,25 +294,10 @@ SKIP_SLEEP = TaskAction(
 BUTTONS = VERBS | {verb.name: verb for verb in (CONTINUE, RETRY_FROM, SKIP_SLEEP)}
 
 
-class Outcome(NamedTuple):
-    """The result of an action: a summary for the user, and whether all tasks were changed."""
-
-    summary: str
-    complete: bool
-    #: For "Retry as new tasks": maps the id of each original task to the id of its copy.
-    copies: Mapping[UUID, UUID]
-    #: The number of tasks that were skipped because the action does not apply to them.
-    refused: int = 0
-    #: Whether a DEAD task was only marked as discarded. Such a task is not deleted, because other tasks still need it.
-    is_kept: bool = False
-
-
 class RequestedChange(NamedTuple):
     """An action requested by a user, together with the action's arguments and the reason that the user entered."""
 
     verb: TaskAction
-    #: The user's primary key, whose type depends on the user model.
-    user_id: Any
     #: The arguments of `operations.change`.
     arguments: Mapping[str, Any] = MappingProxyType({})
     reason: str = ""
@@ -311,71 +305,46 @@ class RequestedChange(NamedTuple):
     is_unwarned: bool = False
 
 
-def apply_change(requested_change: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
-    """Apply a requested change to the given tasks, in chunks unless they are spread.
-
-    Each chunk is changed and logged in a single transaction.
-
-    Args:
-        requested_change: the change that the user requested.
-        missing: the number of selected tasks that no longer exist, for the summary.
+def apply_change(requested_change: RequestedChange, alias: str, ids: Sequence[UUID]) -> tuple[Result, ChangeResult]:
+    """Apply a change to the given tasks. Call this in a transaction, and roll it back after an exception.
 
     Raises:
         ValueError: an argument is invalid.
-        UnexpectedRepeat: the chunk was rolled back, and the later ones were not changed.
+        UnexpectedRepeat: someone else has started the same work.
     """
-    counts = Counter({bulk.MISSING: missing})
-    copies: dict[UUID, UUID] = {}
-    for chunk in [ids] if "spread" in requested_change.arguments else sql.chunks(ids, CHUNK_SIZE):
-        with transaction.atomic(using=alias):
-            deleted_functions = _functions_to_log(requested_change, alias, chunk)
-            waits = current_waits(sql.on(alias), chunk) if requested_change.verb is RUN_NOW else {}
-            tally = operations.change(requested_change.verb.change, chunk, database=alias, **requested_change.arguments)
-            for id_ in tally.changed.pop(MADE_DUE, ()):
-                goes_on_waiting = id_ in waits and waits[id_].record.state == StepState.OPEN
-                tally.changed.setdefault("woken" if goes_on_waiting else MADE_DUE, []).append(id_)
-            if requested_change.is_unwarned:
-                retried = [id_ for id_ in tally.changed.get("revived", ()) if id_ not in tally.parts]
-                refuse_repeats(alias, [*retried, *tally.copies], {*tally.copies.values()})
-            counts.update(bulk.count_outcomes(tally))
-            copies |= tally.copies
-            log_changes(requested_change, alias, tally, deleted_functions)
-    is_complete = not any(counts[result] for result in (bulk.REFUSED, *_SKIPPED, "woken"))
-    summary = format_summary(
-        requested_change.verb, counts, requested_change.arguments.get("spread", {}).get("seconds", 0)
-    )
-    return Outcome(summary, is_complete, copies, counts[bulk.REFUSED], "discarded" in counts)
+    verb, arguments = requested_change.verb, requested_change.arguments
+    deleted = Task.objects.using(alias).filter(id__in=ids if verb is DELETE else ())
+    functions = dict(deleted.values_list("id", "function"))
+    waits = current_waits(sql.on(alias), ids) if verb is RUN_NOW else {}
+    tally = operations.change(verb.change, ids, database=alias, skip_doomed=True, **arguments)
+    for id_ in tally.changed.pop(MADE_DUE, ()):
+        goes_on_waiting = id_ in waits and waits[id_].record.state == StepState.OPEN
+        tally.changed.setdefault("woken" if goes_on_waiting else MADE_DUE, []).append(id_)
+    if requested_change.is_unwarned:
+        retried = [id_ for id_ in tally.changed.get("revived", ()) if id_ not in tally.parts]
+        refuse_repeats(alias, [*retried, *tally.copies], {*tally.copies.values()})
+    counts = bulk.count_outcomes(tally)
+    summary = format_summary(verb, counts, arguments.get("spread", {}).get("seconds", 0))
+    is_complete = counts.keys().isdisjoint((bulk.REFUSED, *_SKIPPED, "woken"))
+    return Result(summary, [*log_entries(requested_change, alias, tally, functions)], is_complete), tally
 
 
-def _functions_to_log(requested_change: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
-    """Load the function paths of tasks before they are deleted, so that the log entries can include them."""
-    if requested_change.verb is not DELETE:
-        return {}
-    return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))
-
-
-def log_changes(
+def log_entries(
     requested_change: RequestedChange, alias: str, tally: ChangeResult, gone: Mapping[UUID, str] = MappingProxyType({})
-) -> None:
-    """Write an admin log entry for each task that was changed, except for the parts of a job.
+) -> Iterator[audit.Entry]:
+    """Yield an entry for each task that was changed, except for the parts of a job.
 
     Args:
-        requested_change: the change that the user requested.
         gone: maps the ids of deleted tasks to their function paths, where these are known.
     """
     changed = {result: [id_ for id_ in ids if id_ not in tally.parts] for result, ids in tally.changed.items()}
     changed[_SUBTASKS] = [*tally.answers.keys() - chain.from_iterable(changed.values())]
     for result, ids in changed.items():
-        if not ids:
-            continue
-        if result == "deleted":
-            tasks = [Task(id=id_, function=gone.get(id_, "")) for id_ in ids]
-        else:
-            tasks = list(Task.objects.using(alias).filter(id__in=ids).only("id", "function").order_by("id"))
-        for task in tasks:
-            task.function = visible(task.function)
-        flag = DELETION if result == "deleted" else CHANGE
-        LogEntry.objects.log_actions(requested_change.user_id, tasks, flag, log_message(requested_change, result))
+        rows = Task.objects.using(alias).filter(id__in=ids).values_list("id", "function")
+        functions, flag = (gone, DELETION) if result == "deleted" else (dict(rows), CHANGE)
+        for id_ in sorted(ids):
+            task = Task(id=id_, function=functions.get(id_, ""))
+            yield audit.entry_for(task, log_message(requested_change, result), flag)
 
 
 def log_message(requested_change: RequestedChange, answer: str) -> str:
@@ -401,16 +370,12 @@ def format_summary(verb: TaskAction, counts: Mapping[str, int], spread: float = 
     """Summarize the result of an action in one sentence, such as "12 tasks canceled, 3 had already finished"."""
     templates = {result: template for result, (template, _log_message) in verb.answers.items()}
     templates |= {result: _SPREAD for result in ("revived", MADE_DUE) if spread and result in templates}
-    results = [result for result in templates if counts.get(result)] or list(templates)[:1]
-    skipped = {bulk.REFUSED: verb.refused, **_SKIPPED}
-    parts = [_with_count(templates[result], counts.get(result, 0), time=format_duration(spread)) for result in results]
-    parts += [_with_count(template, counts[name]) for name, template in skipped.items() if counts.get(name)]
-    return ", ".join(parts) + "."
+    changed = {result: text for result, text in templates.items() if counts.get(result)} or templates
+    return summarize({**changed, bulk.REFUSED: verb.refused, **_SKIPPED}, counts, time=format_duration(spread))
 
 
-def _with_count(template: Any, count: int, **values: str) -> str:
-    """Insert a count into a pluralized message, in the user's number format."""
-    return str(template % {"count": count, **values}).replace(str(count), format_number(count), 1)
+def changed_meanwhile_message() -> str:
+    return str(_("Nothing was changed. The task is neither dead nor canceled, or has been retried in the meantime."))
 
 
 def confirmation_question(verb: TaskAction, count: int, shown: str = "") -> str:

@@ -141,7 +141,7 @@ def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, 
         ValueError: the task cannot be retried from this step.
     """
     question = _("Skip the sleep “%s”?") if action is SKIP_SLEEP else _("Retry from “%s”?")
-    context: dict[str, Any] = {"title": question % visible(display_name(name)), "step": name}
+    context: dict[str, Any] = {"title": question % visible(display_name(name))}
     if action is SKIP_SLEEP:
         return context
     failure = repair.find_failure(task.database, task.pk, name)
@@ -153,7 +153,7 @@ def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, 
         (format_name(display_name(row.name)), StepState(row.state).label, row.pk == failure.pk)
         for row in rows.only("state")[start : start + MAX_STEPS]
     ]
-    return context | {"listed_steps": listed, "has_more_steps": rows.count() > len(listed), "lease": str(task.lease)}
+    return context | {"listed_steps": listed, "has_more_steps": rows.count() > len(listed)}
 
 
 def _format_step(

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from django.http import Http404, HttpRequest, HttpResponse
+from django.utils.translation import gettext_lazy
 
 from django_dhara.admin.calls import describe_path, show_handlers
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
+from django_dhara.admin.flow_page import changes as flow_changes
 from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.model_actions.page import ProgressAdmin
 from django_dhara.admin.objects import load_objects
 from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
 from django_dhara.admin.registration import replace_stand_in
-from django_dhara.admin.run_pages.correcting import CorrectAdmin
+from django_dhara.admin.run_pages.correcting import Correct, correct_url
+from django_dhara.admin.run_pages.views import RunAdmin, RunAgain, RunTask
+from django_dhara.admin.task_list.actions import ChangeOne, change_in_list
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
+    BUTTONS,
     CANCEL,
     CHANGE_PRIORITY,
     CHANGE_QUEUE,
@@ -28,25 +34,36 @@ from django_dhara.admin.task_list.operations import (
     RUN_NOW,
     SKIP_SLEEP,
     SNOOZE,
+    VERBS,
     TaskAction,
 )
 from django_dhara.admin.task_page import fields, step_list, task_data
 from django_dhara.admin.task_page.run_logs import RunLogAdmin
-from django_dhara.admin.task_page.sending import SendAdmin
-from django_dhara.admin.text import missing_task_message
+from django_dhara.admin.task_page.sending import SendMessage
+from django_dhara.admin.task_page.views import ShowStack
 from django_dhara.models import Task
 from django_dhara.operate.handlers import failure_handlers
-from django_dhara.operate.jobs import read_ended_job
+from django_dhara.operate.jobs import preview_cancel, read_ended_job
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 
 
-class TaskAdmin(
-    RunLogAdmin, SendAdmin, CorrectAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin, DetailAdmin
-):
+class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin, DetailAdmin):
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
     bypassed = (*ReadOnlyAdmin.bypassed, "actions", "list_display", "list_filter", "list_per_page")
     history_view = ReadOnlyAdmin.history_view
+    routed_actions: ClassVar = {
+        **{name: partial(ChangeOne, verb=verb) for name, verb in BUTTONS.items()},
+        **{f"flow_{verb.name}": partial(flow_changes.ChangeFlow, verb=verb) for verb in flow_changes.VERBS},
+        "run": RunTask,
+        "edit": RunAgain,
+        "correct": Correct,
+        "send": SendMessage,
+        "stack": ShowStack,
+    }
+    # Only a group of dead letters offers to continue with the new code.
+    list_actions: ClassVar = {verb.name: partial(change_in_list, verb=verb) for verb in (*VERBS.values(), CONTINUE)}
+    missing = gettext_lazy("Task %s does not exist. It may have been deleted.")
 
     class Media:
         css: ClassVar = {"all": ("dhara/task.css", "dhara/log.css")}
@@ -58,7 +75,7 @@ class TaskAdmin(
         """Show the detail page of a task."""
         task = self.get_object(request, object_id)
         if task is None:
-            return self.redirect_with_warning(request, missing_task_message(object_id))
+            return self.redirect_with_warning(request, self.missing_message(object_id))
         full_task = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
         if full_task is None:
             raise Http404
@@ -95,8 +112,9 @@ class TaskAdmin(
     def _actions_context(self, request: HttpRequest, data: task_data.TaskData) -> dict[str, Any]:
         """Return the buttons and links with which this user can change the task."""
         task = data.task
-        may_send = data.step_count and task.state != State.COMPLETED and self.may_send(request)
+        may_send = data.step_count and task.state != State.COMPLETED and self.offers(request, "send")
         has_parts, is_canceled_job = read_ended_job(task.database, task.pk) if data.is_linked else (False, False)
+        has_parts = has_parts and bool(preview_cancel(task.database, [task.pk]))
         buttons = [*self._buttons(request, data, {CANCEL.name: has_parts, RETRY.name: is_canceled_job})]
         retry = next((button for button in buttons if button.verb is RETRY), None)
         has_changed = retry and task_data.has_changed_steps(task.database, task)
@@ -104,19 +122,19 @@ class TaskAdmin(
             "is_canceled_job": is_canceled_job,
             "go_on": retry and has_changed and Button(CONTINUE, self.object_url(task.pk, CONTINUE.name), retry.look),
             "retry": retry,
-            "correct": "" if task.is_unneeded else self.correct_url(request, task),
+            "correct": "" if task.is_unneeded else correct_url(self, request, task),
             "copy": next((button for button in buttons if button.verb is COPY), None),
             "edit": "" if task.is_unneeded else self.edit_url(request, task),
             "can_retry": task.state in REVIVABLE,
             "buttons": [button for button in buttons if not button.verb.is_retry],
             "send": self.object_url(task.pk, "send") if may_send else "",
-            "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.may(request, verb)],
+            "step_actions": [verb for verb in (RETRY_FROM, SKIP_SLEEP) if self.offers(request, verb.name)],
         }
 
     def _buttons(self, request: HttpRequest, data: task_data.TaskData, for_parts: dict[str, bool]) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
         for verb, is_applicable in _action_applicability(data.task):
-            if (is_applicable or for_parts.get(verb.name)) and self.may(request, verb):
+            if (is_applicable or for_parts.get(verb.name)) and self.offers(request, verb.name):
                 # A waiting task needs no help, so none of its buttons stands out.
                 is_plain = data.wait or (verb is RETRY and data.task.is_resolved)
                 look = "" if is_plain else _BUTTON_CLASSES.get(verb.name, "")

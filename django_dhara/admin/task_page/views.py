@@ -5,21 +5,35 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import PermissionDenied
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 
 from django_dhara.access.gate import disable_caching
+from django_dhara.admin import audit
+from django_dhara.admin.actions.action import Result
 from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.task_list.actions import ActionOnTask
 from django_dhara.admin.task_page import fields, live, task_data
-from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
 from django_dhara.states import State
 
 #: The name of the query parameter that selects which stack request to show, by id.
 STACK_PARAMETER = "stack"
+
+
+class ShowStack(ActionOnTask):
+    """Requests the stack of a running task from its worker, and leads to the page that shows the response."""
+
+    permission = "view_stacks"
+
+    def perform(self) -> Result:
+        if (command := live.request_stack(self.database, self.task)) is None:
+            return Result(_("The task is no longer running."))
+        entries = [audit.entry_for(self.task, "Asked for its stack.")]
+        url = f"{self.back}?{STACK_PARAMETER}={command}#dhara-stack"
+        return Result(_("The worker was asked for the stack."), entries, url=url)
 
 
 class TaskPageAdmin(ReadOnlyAdmin):
@@ -29,14 +43,12 @@ class TaskPageAdmin(ReadOnlyAdmin):
         return [
             self.admin_path("<uuid:task_id>/document/<str:document>/", self.document_view, "dhara_task_document"),
             self.admin_path("<uuid:task_id>/live/", self.live_view, "dhara_task_live"),
-            self.admin_path("<uuid:task_id>/stack/", self.stack_view, "dhara_task_stack"),
             self.admin_path("<uuid:task_id>/stack/<int:command>/", self.answer_view, "dhara_task_answer"),
             *super().get_urls(),
         ]
 
     def may_see_stacks(self, request: HttpRequest) -> bool:
-        has_permission = request.user.has_perm("dhara.view_stacks")
-        return has_permission and self.has_view_permission(request)
+        return self.may(request, ShowStack.permission)
 
     def live_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         """Return the context for the sections that refresh automatically: the status and the stack."""
@@ -77,24 +89,6 @@ class TaskPageAdmin(ReadOnlyAdmin):
         data.forbidden = task_data.forbidden_models(request.user)
         context = {**fields.status_context(data), **self.live_context(request, row)}
         return self._render_fragment(request, "live", row, context)
-
-    def stack_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """Request the stack of a running task from its worker, and redirect to the page that shows the response."""
-        if request.method != "POST":
-            return self.handle_non_post(request, self.object_url(task_id))
-        if not self.may_see_stacks(request):
-            raise PermissionDenied
-        task = self.get_object(request, str(task_id))
-        if task is None:
-            return self.redirect_with_warning(request, missing_task_message(task_id))
-        command = live.request_stack(task.database, task)
-        url = self.object_url(task.pk)
-        if command is None:
-            self.message_user(request, _("The task is no longer running."))
-            return HttpResponseRedirect(url)
-        user: Any = request.user
-        LogEntry.objects.log_actions(user.pk, [task], CHANGE, "Asked for its stack.")
-        return HttpResponseRedirect(f"{url}?{STACK_PARAMETER}={command}#dhara-stack")
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
         """Render the stack that the worker sent, or a notice that the worker has not responded yet."""

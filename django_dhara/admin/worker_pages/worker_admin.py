@@ -1,33 +1,32 @@
-"""Admin views for workers: the list, the detail page, draining, and requesting stack traces."""
+"""Admin views for workers: the list and the detail page."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Any, ClassVar
-from uuid import UUID
 
-from django.contrib import admin, messages
+from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.core.exceptions import PermissionDenied
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy
 
-from django_dhara.admin import audit, databases, links
+from django_dhara.admin import databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.drawing.charts import HATCH
-from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
+from django_dhara.admin.lists import BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
-from django_dhara.admin.text import age_html, relative_time_html, visible, worker_name
+from django_dhara.admin.text import age_html, relative_time_html, worker_name
 from django_dhara.admin.worker_pages import worker_data
+from django_dhara.admin.worker_pages.changes import Drain, ShowStacks
 from django_dhara.admin.worker_pages.profile import (
     describe_status,
     detail_rows,
@@ -39,7 +38,6 @@ from django_dhara.admin.worker_pages.profile import (
     worker_badge,
 )
 from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE
-from django_dhara.humanize import format_number
 from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import PRESENT, Status
@@ -118,7 +116,9 @@ class WorkerAdmin(DetailAdmin):
     search_fields = ("host", "name", "version")
     search_help_text = gettext_lazy("Search by host, name or version.")
     ordering = (F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")
-    actions = ("drain",)
+    routed_actions: ClassVar = {"drain": Drain, "stacks": ShowStacks}
+    list_actions: ClassVar = {"drain": Drain}
+    missing = gettext_lazy("Worker %s does not exist. Workers are removed a day after their last heartbeat.")
     change_form_template = "admin/dhara/worker/page.html"
 
     # The list page
@@ -174,99 +174,16 @@ class WorkerAdmin(DetailAdmin):
     def memory_(self, worker: Any) -> str:
         return format_memory(worker)
 
-    # Draining workers
-
-    def has_drain_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, Command.Verb.DRAIN)
-
-    def may(self, request: HttpRequest, verb: Command.Verb) -> bool:
-        """Whether the user has permission both to view workers and to send the command."""
-        has_permission: bool = request.user.has_perm(f"{self.opts.app_label}.{PERMISSIONS[verb]}")
-        return has_permission and self.has_view_permission(request)
-
-    @admin.action(description=gettext_lazy("Drain"), permissions=["drain"])
-    def drain(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Drain the selected workers. The user must confirm first, because draining cannot be undone."""
-        workers = list(queryset[:MAX_ROWS])
-        if "confirmed" not in request.POST:
-            return self._render_confirmation(request, workers)
-        self._send_command(
-            request, databases.selected_alias(request), Command.Verb.DRAIN, [worker.pk for worker in workers]
-        )
-        return None
-
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of workers.
-
-        If the user is not allowed to drain workers, respond to a POST with a 403 instead of Django's "No action
-        selected" message.
-        """
-        if request.method == "POST" and not self.has_drain_permission(request):
-            raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
-    def _render_confirmation(self, request: HttpRequest, workers: list[Any], **extra_context: Any) -> HttpResponse:
-        """Render the page on which the user confirms draining the workers.
-
-        Args:
-            extra_context: additional template context. A worker's detail page uses it to pass its own URL (`back`)
-                and its breadcrumbs (`trail`).
-        """
-        count = len(workers)
-        return self.confirm(
-            request,
-            ngettext("Drain %s worker?", "Drain %s workers?", count) % format_number(count),
-            workers,
-            description=_(
-                "These workers will claim no more tasks, let running tasks finish within the drain timeout, and exit. "
-                "A supervisor such as systemd or Kubernetes then starts new ones. Without a supervisor, they are not "
-                "replaced."
-            ),
-            subjects=[(worker_badge(worker), worker_name(worker), format_queues(worker)) for worker in workers],
-            button=_("Yes, drain"),
-            **extra_context,
-        )
-
-    def _send_command(self, request: HttpRequest, alias: str, verb: Command.Verb, ids: list[UUID]) -> None:
-        recipients = fleet.send_command(alias, verb, ids)
-        for worker in recipients:
-            audit.log_change(request.user, Worker, str(worker.pk), worker.name, LOG_MESSAGES[verb], worker.now)  # type: ignore[attr-defined]
-        message = _command_result_message(verb, len(recipients), len(ids) - len(recipients))
-        self.message_user(request, message, messages.SUCCESS if len(recipients) == len(ids) else messages.WARNING)
-
     # The detail page
-
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("<uuid:worker_id>/drain/", self.button_view, "dhara_worker_drain", verb=Command.Verb.DRAIN),
-            self.admin_path(
-                "<uuid:worker_id>/stacks/", self.button_view, "dhara_worker_stacks", verb=Command.Verb.STACKS
-            ),
-            *super().get_urls(),
-        ]
-
-    def button_view(self, request: HttpRequest, worker_id: UUID, verb: Command.Verb) -> HttpResponse:
-        """Handle the POST request from a button on a worker's page. `admin_view()` checks the CSRF token."""
-        if request.method != "POST":
-            return self.handle_non_post(request, self.object_url(worker_id))
-        if not self.may(request, verb):
-            raise PermissionDenied
-        worker = self.get_object(request, str(worker_id))
-        if worker is None:
-            return self.redirect_with_warning(request, _missing_worker_message(worker_id))
-        page_url = self.object_url(worker.pk)
-        if verb == Command.Verb.DRAIN and "confirmed" not in request.POST:
-            return self._render_confirmation(
-                request, [worker], back=page_url, trail=self.breadcrumbs((worker.name, page_url))
-            )
-        self._send_command(request, worker.database, verb, [worker.pk])
-        return HttpResponseRedirect(page_url)
 
     def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
         """Show the detail page of a worker."""
         worker = self.get_object(request, object_id)
         if worker is None:
-            return self.redirect_with_warning(request, _missing_worker_message(object_id))
+            return self.redirect_with_warning(request, self.missing_message(object_id))
         context = {**self._page_context(request, worker), **extra_context}
         return self.render_page(request, "admin/dhara/worker/page.html", context)
 
@@ -277,7 +194,7 @@ class WorkerAdmin(DetailAdmin):
         worker.recent_totals = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
         commands = worker_data.recent_commands(alias, worker.pk)
         pending_verbs = {command.verb for command in commands if command.answered_at is None}
-        may_view_stacks = self.may(request, Command.Verb.STACKS)
+        may_view_stacks = self.offers(request, "stacks")
         stack_replies = (
             [command for command in commands if command.verb == Command.Verb.STACKS and command.answered_at]
             if may_view_stacks
@@ -296,7 +213,7 @@ class WorkerAdmin(DetailAdmin):
             "buttons": [
                 (LABELS[verb], self.object_url(worker.pk, verb.lower()), verb in pending_verbs)
                 for verb, is_applicable in available_commands.items()
-                if is_applicable and self.may(request, verb)
+                if is_applicable and self.offers(request, verb.lower())
             ],
             "facts": [*detail_rows(worker)],
             "runs": self._running_task_items(worker),
@@ -312,29 +229,7 @@ class WorkerAdmin(DetailAdmin):
         }
 
 
-#: The permission that each command requires. See `Worker.Meta.permissions`.
-PERMISSIONS = {Command.Verb.DRAIN: "drain_worker", Command.Verb.STACKS: "view_stacks"}
-LABELS = {Command.Verb.DRAIN: gettext_lazy("Drain"), Command.Verb.STACKS: gettext_lazy("Show stacks")}
-#: The admin log message for each command.
-LOG_MESSAGES = {Command.Verb.DRAIN: "Asked to drain.", Command.Verb.STACKS: "Asked for its stacks."}
-
-
-def _missing_worker_message(id_: object) -> str:
-    return _("Worker %s does not exist. Workers are removed a day after their last heartbeat.") % visible(id_)
-
-
-def _command_result_message(verb: Command.Verb, sent_count: int, skipped_count: int) -> str:
-    if verb == Command.Verb.STACKS:
-        if sent_count:
-            return _("The request was sent. The stack traces will appear below.")
-        return _("A request is already pending, or the worker is no longer running.")
-    message = ngettext("%s worker asked to drain", "%s workers asked to drain", sent_count) % format_number(sent_count)
-    if not skipped_count:
-        return f"{message}."
-    skipped_message = ngettext(
-        "%s is already draining or no longer running", "%s are already draining or no longer running", skipped_count
-    ) % format_number(skipped_count)
-    return f"{message}, {skipped_message}."
+LABELS = {action.verb: action.label for action in (Drain, ShowStacks)}
 
 
 def _command_rows(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:

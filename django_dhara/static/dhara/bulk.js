@@ -9,7 +9,7 @@ document.addEventListener("DOMContentLoaded", () => {
     }
 
     async function step(form) {
-        const answer = await fetch(form.action, {
+        const answer = await fetch(form.getAttribute("action"), {
             method: "POST",
             body: new FormData(form),
             headers: {Accept: "application/json"},
@@ -25,21 +25,18 @@ document.addEventListener("DOMContentLoaded", () => {
     // If another browser is running a step, our request returns at once without progress. Wait before trying again.
     const pause = () => new Promise((resolve) => { setTimeout(resolve, 500); });
 
+    // Once the user has pressed a button, the next page goes on.
+    let isLeaving = false;
+    shown.addEventListener("submit", () => { isLeaving = true; });
+
     async function go() {
         let form = shown.querySelector("form[data-dhara-step]");
         let last = null;
-        while (form) {
-            const focused = document.activeElement && document.activeElement.closest("#dhara-bulk form");
-            const wanted = focused ? focused.getAttribute("action") : null;
+        while (form && !isLeaving) {
             const {html, stand} = await step(form);
-            shown.innerHTML = html;
-            if (wanted) {
-                const again = shown.querySelector(`form[action="${wanted}"] button`);
-                if (again) {
-                    again.focus();
-                }
-            }
-            form = shown.querySelector("form[data-dhara-step]");
+            const fresh = Object.assign(shown.cloneNode(), {innerHTML: html});
+            dharaMorph(shown, fresh);
+            form = fresh.querySelector("form[data-dhara-step]");
             if (form && stand === last) {
                 await pause();
             }

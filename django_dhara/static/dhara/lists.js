@@ -50,6 +50,13 @@
         }
     });
 
+    // The second click of a double click could land on the next page, or discard the response with a new token.
+    document.addEventListener("click", (event) => {
+        if (event.detail > 1 && event.target.closest("button[type=submit]")?.form?.method === "post") {
+            event.preventDefault();
+        }
+    });
+
     document.addEventListener("keydown", (event) => {
         const menu = document.querySelector(".dhara-menu[open]");
         const search = document.querySelector(".dhara-search [type=search]");

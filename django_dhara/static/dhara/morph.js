@@ -1,6 +1,7 @@
 /* dharaMorph(old, fresh) updates a part of the page to match a new version. It changes only what differs, so nothing
    flickers, and focus, selection, scroll position and expanded sections are kept. Rows keep their identity when others
-   are added or removed, so the button that has the focus or is under the pointer never turns into another row's. */
+   are added or removed, so the button that has the focus or is under the pointer never turns into another row's.
+   Nothing changes while a control is being pressed, nor between the two clicks of a double click. */
 "use strict";
 
 const dharaMorph = (() => {
@@ -8,12 +9,44 @@ const dharaMorph = (() => {
     const KEPT = new Set(["open", "hidden"]);
     const OURS = "[role=status].dhara-said, .dhara-pause, .dhara-readout, .dhara-counter, .dhara-menu[open]";
 
+    const DOUBLE_CLICK_MS = 500;
+    const postponed = new Map();
+    let isPressed = false;
+    let timer = 0;
+
+    function press(event) {
+        if (event.target.closest?.("a, button, input, select, summary")) {
+            clearTimeout(timer);
+            isPressed = true;
+        }
+    }
+
+    function release() {
+        clearTimeout(timer);
+        timer = setTimeout(() => {
+            isPressed = false;
+            postponed.forEach((fresh, old) => morph(old, fresh));
+            postponed.clear();
+        }, DOUBLE_CLICK_MS);
+    }
+
+    addEventListener("pointerdown", press, true);
+    addEventListener("keydown", (event) => event.key === " " && press(event), true);
+    for (const type of ["pointerup", "pointercancel", "keyup", "blur", "contextmenu"]) {
+        addEventListener(type, release);
+    }
+
     function morph(old, fresh) {
+        if (isPressed) {
+            postponed.set(old, fresh);
+            return;
+        }
         const focused = document.activeElement;
         change(old, fresh);
         if (focused && focused !== document.activeElement && focused.isConnected) {
             focused.focus({ preventScroll: true }); // its row was moved
         }
+        document.dispatchEvent(new Event("dhara:refreshed"));
     }
 
     function change(old, fresh) {

@@ -74,7 +74,6 @@
         fresh.classList.add(...root.classList);
         if (!isSelecting()) {
             dharaMorph(root, fresh);
-            document.dispatchEvent(new Event("dhara:refreshed"));
         }
     }
 

@@ -37,7 +37,6 @@
         if (page) {
             dharaMorph(document.querySelector('.dhara'), page.querySelector('.dhara'));
         }
-        prepare();
         return page;
     };
 
@@ -49,7 +48,6 @@
         }
         if (next) {
             dharaMorph(part, next);
-            prepare();
         }
         return next;
     };
@@ -122,6 +120,7 @@
 
     document.addEventListener('DOMContentLoaded', () => {
         prepare();
+        document.addEventListener('dhara:refreshed', prepare);
         document.addEventListener('click', (event) => {
             const button = event.target.closest('[data-dhara-copy]');
             if (button) {

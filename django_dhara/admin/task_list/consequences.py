@@ -1,19 +1,23 @@
-"""Tells an operator what a copy of a task repeats and leaves behind, before the copy is made."""
+"""Tells an operator what else an action on tasks will change, repeat or leave behind."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Q
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext_lazy
 
 from django_dhara.access.stored_call import InvalidEdit
+from django_dhara.admin.actions.action import with_count
 from django_dhara.admin.text import visible
 from django_dhara.database import sql
 from django_dhara.flows.copies import find_new_repeats, find_repeats
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.models import Link, Step, Task
+from django_dhara.operate.consequences import Consequences
 from django_dhara.states import EXPECTED, RESOLVED, StepKind, StepState
 from django_dhara.steps.failures import step_name
 from django_dhara.tasks import registry
@@ -21,6 +25,44 @@ from django_dhara.tasks import registry
 #: The number of steps to read, and the number of names to list.
 MAX_STEPS, MAX_NAMES = 10_000, 20
 _ARRIVED = (StepState.SENT, StepState.DONE)
+
+_CANCELED_PARTS = ngettext_lazy(
+    "This also cancels %(count)s other task of the same job.",
+    "This also cancels %(count)s other tasks of the same job.",
+    "count",
+)
+_RETRIED_PARTS = ngettext_lazy(
+    "This also retries %(count)s other task of the same job.",
+    "This also retries %(count)s other tasks of the same job.",
+    "count",
+)
+_CONSEQUENCES = {
+    "canceled_waiters": ngettext_lazy(
+        "%(count)s task that waits for this work to succeed will be canceled.",
+        "%(count)s tasks that wait for this work to succeed will be canceled.",
+        "count",
+    ),
+    "released_waiters": ngettext_lazy(
+        "%(count)s task that waits for this work to end will go on without it.",
+        "%(count)s tasks that wait for this work to end will go on without it.",
+        "count",
+    ),
+    "orphans": ngettext_lazy(
+        "%(count)s unfinished task of the same job will still run. To stop it, cancel the job first.",
+        "%(count)s unfinished tasks of the same job will still run. To stop them, cancel the job first.",
+        "count",
+    ),
+    "repeated_parts": ngettext_lazy(
+        "%(count)s subtask may be added and run a second time, because its parent starts from the beginning.",
+        "%(count)s subtasks may be added and run a second time, because their parent starts from the beginning.",
+        "count",
+    ),
+}
+
+
+def describe_consequences(verb: Any, found: Consequences) -> Iterator[str]:
+    texts = {"parts": _RETRIED_PARTS if verb.is_retry else _CANCELED_PARTS, **_CONSEQUENCES}
+    return (with_count(texts[name], count) for name, count in found._asdict().items() if count)
 
 
 class UnexpectedRepeat(InvalidEdit):

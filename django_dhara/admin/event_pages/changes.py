@@ -1,0 +1,139 @@
+"""The admin's action on topics: replaying events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import timedelta
+from functools import cached_property
+from typing import Any
+
+from django import forms
+from django.contrib.admin.utils import unquote
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_dhara.admin import audit, databases
+from django_dhara.admin.actions.action import Action, Refusal, Result
+from django_dhara.admin.event_pages import event_data
+from django_dhara.admin.readonly import TIMEOUT_SECONDS
+from django_dhara.admin.text import format_name, format_number, visible
+from django_dhara.events import topics
+from django_dhara.models import Event
+from django_dhara.tasks import registry
+
+#: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
+#: prevent the HTTP request from taking too long.
+MAX_REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
+_ALL_HOURS = 87_600
+_PERIOD_CHOICES = {
+    "1": gettext_lazy("the last hour"),
+    "24": gettext_lazy("the last 24 hours"),
+    "168": gettext_lazy("the last 7 days"),
+    "720": gettext_lazy("the last 30 days"),
+    str(_ALL_HOURS): gettext_lazy("all time"),
+}
+
+
+class ReplayForm(forms.Form):
+    """The form for choosing which events to replay, and which subscriber receives them."""
+
+    subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
+    hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_PERIOD_CHOICES.items()), initial="24")
+
+    def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
+        super().__init__(data)
+        field: Any = self.fields["subscriber"]
+        field.choices = [(path, path) for path in subscribers]
+
+
+class Replay(Action):
+    """Sends a subscriber the stored events that it has not received yet."""
+
+    permission = "replay_event"
+    is_atomic = False  # it waits for other transactions to end
+
+    @cached_property
+    def location(self) -> tuple[str, str, str]:
+        """The topic's database, backend and name."""
+        key = unquote(self.object_id)
+        if (location := event_data.locate_topic(key, databases.selected_alias(self.request))) is None:
+            raise Refusal(self.model_admin.missing_message(key), self.model_admin.changelist_url)
+        return location
+
+    @cached_property
+    def database(self) -> str:
+        return self.location[0]
+
+    @cached_property
+    def choice(self) -> dict[str, str]:
+        form = ReplayForm(event_data.load_subscriptions().of.get(self.location[2], ()), self.request.POST)
+        if not form.is_valid():
+            raise Refusal(_("Choose a subscriber and a time range."))
+        return form.cleaned_data
+
+    @cached_property
+    def count(self) -> int:
+        return self._count_missing(int(self.choice["hours"]))
+
+    def _count_missing(self, hours: int) -> int:
+        try:
+            with databases.time_limit(self.database, TIMEOUT_SECONDS):
+                since = timedelta(hours=hours)
+                return event_data.count_missing_events(*self.location, self.choice["subscriber"], since, MAX_REPLAYED)
+        except databases.TooSlow:
+            raise Refusal(timeout_message(self.location[2])) from None
+
+    def is_ready(self) -> bool:
+        if self.count > MAX_REPLAYED:
+            message = _(
+                "No events were sent, because there are more than %s to send. Choose a shorter time range, or "
+                "call replay() in a shell."
+            )
+            raise Refusal(message % format_number(MAX_REPLAYED))
+        if not self.count:
+            raise Refusal(self._explain_nothing())
+        return "confirmed" in self.request.POST
+
+    def _explain_nothing(self) -> str:
+        if self._count_missing(_ALL_HOURS):
+            return _("No events were sent. This subscriber lacks only older ones, so choose a longer time range.")
+        return _("No events were sent, because this subscriber lacks none of the stored events.")
+
+    def context(self) -> dict[str, Any]:
+        text = _(
+            "Each event enqueues a task for {}. Do this only after all processes have been restarted with the code "
+            "that contains the subscription."
+        )
+        return {
+            "title": ngettext("Send %s event?", "Send %s events?", self.count) % format_number(self.count),
+            "description": format_html(text, format_name(self.choice["subscriber"])),
+            "hidden": self.choice,
+            "trail": self.model_admin.breadcrumbs((visible(self.location[2]), self.back)),
+        }
+
+    def perform(self) -> Result:
+        path, (_database, backend, name) = self.choice["subscriber"], self.location
+        topic, since = topics.Topic(name, backend=backend), timedelta(hours=int(self.choice["hours"]))
+        subscriber: Any = registry.resolve(path)
+        count, failure, logged_failure = 0, "", ""
+        try:
+            for sent in topics.replay_in_batches(topic, subscriber, since, REPLAY_TIMEOUT_SECONDS, backend):
+                count += sent
+        except TimeoutError:
+            message = _(
+                "No events were sent, because a long-running transaction may contain events that are not yet "
+                "committed. Try again after that transaction ends."
+            )
+            return Result(message)
+        except Exception as error:  # noqa: BLE001 - routers and hooks are user code, and earlier batches have committed
+            cause = visible(" ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())]))
+            failure = " " + _("The others were not sent: %s") % cause
+            logged_failure = f" Then it failed with {type(error).__name__}."
+        message = ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
+        entry = audit.Entry(Event, unquote(self.object_id), name, f"Sent {count} events to {path}.{logged_failure}")
+        return Result(message + failure, [entry] if count else [], is_complete=not failure)
+
+
+def timeout_message(topic: str) -> str:
+    return _("The events for topic %s took too long to load.") % visible(topic)
