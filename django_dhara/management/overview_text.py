@@ -120,7 +120,7 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
     if history:
         total = history.total
         yield _("Runs %(rate)s/min  Failed %(failed)s  Latency %(wait)s, p95 %(waits)s  Run %(run)s, p95 %(runs)s") % {
-            "rate": format_rate(total.runs / max(history.seconds, 1) * 60),
+            "rate": format_rate(history.per_minute(total)),
             "failed": localize_decimal(f"{total.failure_share:.1%}"),
             "wait": format_short_time(total.latency(0.5)),
             "waits": format_short_time(total.latency(0.95)),
@@ -191,8 +191,7 @@ def _run_stat_headers() -> tuple[str, ...]:
 
 
 def _run_stat_cells(tally: Tally, overview: Overview) -> Iterator[str]:
-    minutes = max(overview.past.seconds if overview.past else 0, 1) / 60
-    yield format_rate(tally.runs / minutes)
+    yield format_rate(overview.past.per_minute(tally) if overview.past else 0)
     yield f"{format_number(tally.failed)} ({tally.failure_share:.0%})" if tally.failed else "0"
     yield format_short_time(tally.latency(0.95))
     yield format_short_time(tally.run_time(0.95))

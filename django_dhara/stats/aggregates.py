@@ -94,6 +94,9 @@ class History:
         """The length of the range, including the elapsed part of its last step."""
         return sum(point.seconds for point in self.points)
 
+    def per_minute(self, tally: Tally) -> float:
+        return tally.runs / max(self.seconds, 1) * 60
+
     def _group_by(self, index: int) -> dict[str, Tally]:
         groups: dict[str, Tally] = defaultdict(Tally)
         for pair, tally in self.pairs.items():

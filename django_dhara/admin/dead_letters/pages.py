@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib import messages
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.text import capfirst
@@ -85,14 +85,13 @@ class DeadLettersAdmin(ReadOnlyAdmin):
                 return view(request)
             except databases.TooSlow:
                 message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
-                return self.redirect_with_message(request, message, messages.ERROR, self._build_url("changelist", {}))
+                return self.redirect_with_message(request, message, messages.ERROR, self.changelist_url)
 
         return wrapper
 
     def dead_view(self, request: HttpRequest) -> HttpResponse:
         """Show the list of dead task groups."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self.check_read_access(request)
         function = _get_text_param(request.GET, "function") or None
         order = request.GET.get("o", "last")
         if order not in grouping.SORT_COLUMNS:
@@ -113,7 +112,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "letters": result,
             "groups": [self._group_row(request, group, result.now) for group in listed.result_list],
             "summary": _format_summary(result),
-            "failing": links.task_list_url(self.admin_site.name, alias, q="is:retrying"),
+            "failing": self._url(request, "changelist", q="is:retrying"),
             "more": result.number - len(result.groups),
             "max_counted": format_number(grouping.MAX_COUNTED),
             "function": visible(function) if function else "",
@@ -122,10 +121,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         return self._render(request, "dead", context)
 
     def _group_row(self, request: HttpRequest, group: grouping.Group, now: Any) -> dict[str, Any]:
-        function_params = {"function": group.function, **_database_param(request)}
         return {
-            "url": self._build_url("dead_group", {**group.parameters, **_database_param(request)}),
-            "function_url": self._build_url("dead", function_params),
+            "url": self._url(request, "dead_group", **group.parameters),
+            "function_url": self._url(request, "dead", function=group.function),
             "function": format_name(group.function),
             "error": format_name(error_name(group.error_class or _("no error"))),
             "message": group.message,
@@ -139,8 +137,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
 
     def dead_group_view(self, request: HttpRequest) -> HttpResponse:
         """Show the detail page of a group of dead tasks."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self.check_read_access(request)
         alias, key = databases.selected_alias(request), _parse_group_key(request.GET)
         tasks = grouping.tasks_in_group(alias, key)
         with databases.time_limit(alias, grouping.TIMEOUT_SECONDS):
@@ -159,20 +156,19 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "sample": sample,
             "error_message": _error_message_context(sample),
             "go_on": CONTINUE if sample and has_changed_steps(alias, sample.task) else None,
-            **self._group_actions_context(request, key, alias),
+            **self._group_actions_context(request, key),
             "older": self._group_url(request, **_cursor_params(page_tasks[-1])) if len(page) > len(page_tasks) else "",
             "newest": self._group_url(request) if "before" in request.GET else "",
         }
         return self._render(request, "dead_group", context)
 
-    def _group_actions_context(self, request: HttpRequest, key: grouping.Key, alias: str) -> dict[str, Any]:
+    def _group_actions_context(self, request: HttpRequest, key: grouping.Key) -> dict[str, Any]:
         """Return the context for the buttons that retry or delete a whole group, if the user may use them."""
         query = search_for_group(key)
         if query is None or not bulk_changes.is_available(self.admin_site.name):
             return {}
-        list_params = {"q": str(query), databases.PARAMETER: alias}
         return {
-            "in_list": self._build_url("changelist", list_params),
+            "in_list": self._url(request, "changelist", q=str(query)),
             "here": request.get_full_path(),
             "may_retry": self.may(request, RETRY.permission),
             "may_delete": self.may(request, DELETE.permission),
@@ -189,14 +185,15 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         }
 
     def _group_url(self, request: HttpRequest, **more: str) -> str:
-        return self._build_url("dead_group", {**_group_params(request.GET), **_database_param(request), **more})
+        return self._url(request, "dead_group", **_group_params(request.GET), **more)
 
-    def _build_url(self, view: str, parameters: Mapping[str, str]) -> str:
+    def _url(self, request: HttpRequest, view: str, **parameters: str) -> str:
+        parameters |= databases.query_params(databases.selected_alias(request))
         return links.with_query(links.admin_url(self.admin_site.name, f"task_{view}"), parameters)
 
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
-        parents = [] if template == "dead" else [(_("Dead letters"), self._build_url("dead", _database_param(request)))]
-        breadcrumbs = self.breadcrumbs(*parents, **_database_param(request))
+        parents = [] if template == "dead" else [(_("Dead letters"), self._url(request, "dead"))]
+        breadcrumbs = self.breadcrumbs(*parents, **databases.query_params(databases.selected_alias(request)))
         return self.render_page(request, f"admin/dhara/task/{template}.html", {"trail": breadcrumbs, **context})
 
 
@@ -271,12 +268,6 @@ def _parse_group_key(query_params: Mapping[str, str]) -> grouping.Key:
     if "backend" not in params or "function" not in params:
         raise BadRequest("The 'backend' and 'function' query parameters are required.")
     return params["backend"], params["function"], params.get("error"), params.get("place")
-
-
-def _database_param(request: HttpRequest) -> dict[str, str]:
-    """Return the database query parameter if the request has one, so that links can preserve it."""
-    is_specified = databases.PARAMETER in request.GET
-    return {databases.PARAMETER: databases.selected_alias(request)} if is_specified else {}
 
 
 def _cursor_params(task: Any) -> dict[str, str]:

@@ -7,7 +7,6 @@ from typing import Any, ClassVar
 
 from django.contrib.admin.utils import quote, unquote
 from django.http import HttpRequest, HttpResponse
-from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -96,37 +95,37 @@ class EventAdmin(DetailAdmin):
         rows = list(page)
         has_arguments = any(event.text is not None for event in rows)
         can_replay = has_arguments and bool(subscribers) and self.offers(request, "replay")
-        site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         return {
             "title": visible(topic),
             "database": alias,
             "now": now,
             "problem": visible(subscriptions.problem),
-            "subscribers": [self._subscriber_row(path, alias, site) for path in subscribers],
+            "subscribers": [self._subscriber_row(path, alias) for path in subscribers],
             "backend": format_name(backend),
             "is_kept": has_arguments,
             "form": ReplayForm(subscribers) if can_replay else None,
             "replay": self.object_url(quote(key), "replay"),
             "max_replayed": format_number(MAX_REPLAYED),
             "page": page,
-            "events": [*_format_events(alias, rows, subscribers, now, site)],
+            "events": [*_format_events(alias, rows, subscribers, now, self.admin_site.name)],
             "entries": [*history.log_rows(Event, key, now)],
         }
 
-    def _subscriber_row(self, path: str, alias: str, site: str | None) -> tuple[SafeString | str, str]:
+    def _subscriber_row(self, path: str, alias: str) -> tuple[SafeString | str, str]:
         """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
-        url = links.task_list_url(site, alias, function=path)
+        url = links.task_list_url(self.admin_site.name, alias, function=path)
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
 
 def _format_events(
-    alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str | None
+    alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str
 ) -> Iterator[dict[str, Any]]:
     """Format events for the template."""
     tasks = event_data.load_started_tasks(alias, rows)
     for event in rows:
         arguments = event_data.redacted_arguments(event, subscribers)
         body = indent_json(event_data.extract_kwargs(arguments.text), EXPANDED_LENGTH)
+        parent_url = links.admin_url(site, "task_change", event.parent_id)
         yield {
             "when": relative_time_html(event.published_at, now),
             "exact": exact_time(event.published_at),
@@ -143,14 +142,8 @@ def _format_events(
             "is_hidden": arguments.is_hidden,
             "summary": truncate_name(" ".join(body.split()), COLLAPSED_LENGTH),
             "body": body,
-            "parent": _parent_link(site, event.parent_id),
+            "parent": links.link_or_text(parent_url, _("by a task")) if event.parent_id else "",
         }
-
-
-def _parent_link(site: str | None, id_: Any) -> SafeString | str:
-    """Return a link to the task that published the event, or an empty string."""
-    url = links.admin_url(site, "task_change", id_) if site and id_ else ""
-    return format_html('<a href="{}">{}</a>', url, _("by a task")) if url else ""
 
 
 replace_stand_in(Event, EventAdmin)

@@ -238,14 +238,13 @@ def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:
 
 def _history_cards(history: History, links: AdminUrls) -> Iterator[Card]:
     total = history.total
-    per_minute = total.runs / max(history.seconds, 1) * 60
     runs_text = _("%s runs") % format_number(total.runs)
     if (charted := total.completed + total.failed) < total.runs:
         runs_text = _("%(runs)s, %(number)s of them completed or failed") % {
             "runs": runs_text,
             "number": format_number(charted),
         }
-    yield Card(_("Throughput"), _("%s/min") % format_rate(per_minute), runs_text, "")
+    yield Card(_("Throughput"), _("%s/min") % format_rate(history.per_minute(total)), runs_text, "")
     failed_text = _("%(failed)s of %(runs)s runs") % {
         "failed": format_number(total.failed),
         "runs": format_number(charted),

@@ -129,5 +129,5 @@ def _figures(overview: Overview) -> Iterable[SafeString | str]:
         for name in ("ready", "running", "dead")
     )
     workers = "–" if overview.workers is None else format_number(len(overview.alive))
-    rate = format_rate(history.total.runs / max(history.seconds, 1) * 60) if history else "–"
+    rate = format_rate(history.per_minute(history.total)) if history else "–"
     return ready, age_html(since, overview.now) if since else "–", running, dead, workers, rate

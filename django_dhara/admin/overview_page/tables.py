@@ -127,8 +127,7 @@ def _stats_headers() -> tuple[str, ...]:
 
 
 def _stats_cells(tally: Tally, history: History, errors_url: str) -> Iterator[Cell]:
-    minutes = max(history.seconds, 1) / 60
-    yield Cell(format_rate(tally.runs / minutes), "dhara-figure")
+    yield Cell(format_rate(history.per_minute(tally)), "dhara-figure")
     yield Cell(_format_failures(tally, errors_url), "dhara-figure dhara-failures")
     yield Cell(format_number(tally.counts["dead"]), "dhara-figure dhara-spare")
     yield Cell(format_short_time(tally.latency(0.95)), "dhara-figure dhara-spare")
@@ -142,9 +141,7 @@ def _format_failures(tally: Tally, url: str) -> SafeString | str:
     if tally.failure_share >= 0.005:
         text = f"{text} ({tally.failure_share:.0%})"
     css_class = "dhara-critical" if tally.failure_share >= 0.1 else ""
-    if not url:
-        return format_html('<span class="{}">{}</span>', css_class, text)
-    return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text)
+    return format_html('<a class="{}" href="{}">{}</a>', css_class, url, text) if url else text
 
 
 def _worker_table(overview: Overview, workers: Sequence[WorkerInfo], links: AdminUrls) -> Table:

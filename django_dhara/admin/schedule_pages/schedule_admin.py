@@ -73,9 +73,6 @@ class ScheduleChangeList(BoundedChangeList):
         super().get_results(request)
         self.result_list = list(self.result_list)
         schedule_data.attach_details(databases.selected_alias(request), self.result_list)
-        may_view_tasks = request.user.has_perm("dhara.view_task")
-        for row in self.result_list:
-            row.may_view_tasks = may_view_tasks
 
 
 class ScheduleAdmin(DetailAdmin):
@@ -121,7 +118,7 @@ class ScheduleAdmin(DetailAdmin):
 
     @admin.display(description=gettext_lazy("last run"))
     def last_(self, row: Any) -> SafeString | str:
-        return format_last_run(row, self.admin_site.name if row.may_view_tasks else None)
+        return format_last_run(row, self.admin_site.name)
 
     # The other pages
 
@@ -141,9 +138,8 @@ class ScheduleAdmin(DetailAdmin):
         if row is None:
             return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
         slots = CappedPaginator(schedule_data.history(row), SLOTS_PER_PAGE).get_page(request.GET.get("p"))
-        site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         context = {
-            **page_context(row, slots, site),
+            **page_context(row, slots, self.admin_site.name),
             "buttons": [
                 (action.label, self.schedule_url(row.key, key), action.look)
                 for key, action in BUTTONS.items()

@@ -141,9 +141,7 @@ class TaskChangeList(BoundedChangeList):
 
     def address_of(self, text: str, **more: str) -> str:
         """Return the URL of the task list for a search string, in the current database."""
-        parameters = {"q": text, **more}
-        if databases.PARAMETER in self.request.GET:
-            parameters[databases.PARAMETER] = self.alias
+        parameters = {"q": text, **more, **dict(self.kept)}
         return f"?{urlencode({key: value for key, value in parameters.items() if value})}"  # "?" alone shows all tasks
 
     @property
