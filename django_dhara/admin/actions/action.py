@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
@@ -103,8 +104,10 @@ class Action:
         if not (self.has_page or self.request.method == "POST"):  # the login page has redirected to a button's URL
             raise Refusal(_("Nothing was changed. If you were just asked to log in, click the button again."))
         context = {"back": self.back, "trail": self.model_admin.breadcrumbs(), "form": self.form, **self.context()}
-        carried = {"submission": submissions.page_token(self.request), "confirmed": "yes"}
-        context["hidden"] = {**({} if self.has_page else carried), **context.get("hidden", {})}
+        carried = {"submission": submissions.page_token(self.request)} | ({} if self.has_page else {"confirmed": "yes"})
+        context["hidden"] = carried | context.get("hidden", {})
+        if self.is_kept_for_back:  # a POST to the page's own URL would remove it from the browser's cache
+            context["form_url"] = f"?{urlencode({**self.request.GET.dict(), 'sent': 1})}"
         response: HttpResponse = self.model_admin.render_page(self.request, self.template, context)
         vars(response)["is_kept_for_back"] = self.is_kept_for_back and self.request.method == "GET"
         return response

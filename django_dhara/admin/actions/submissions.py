@@ -29,7 +29,7 @@ _VARYING_FIELDS = (_CSRF_FIELD, "submission", "confirmed", "unwarned")
 
 
 def page_token(request: HttpRequest) -> str:
-    """Return the token of the page on which the user began. A confirmation passes it on, in the field "submission"."""
+    """Return the token of the page on which the user began. Later pages pass it on, in the field "submission"."""
     return request.POST.get("submission") or request.POST.get(_CSRF_FIELD, "")
 
 
