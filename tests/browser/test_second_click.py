@@ -32,7 +32,7 @@ def test_two_submissions_without_scripts_add_one_task(browse):
         page.goto(RUN)
         page.fill("[name=argument-a]", "1")
         first = page.evaluate("Object.fromEntries(new FormData(document.querySelector('.dhara-form')))")
-        page.request.post(RUN, form=first)  # the browser discards the response to the first click
+        page.request.post(f"{RUN}&sent=1", form=first)  # the browser discards the response to the first click
         page.click(".dhara-form button")
         page.wait_for_selector("text=You have already sent this form")
     assert Task.objects.count() == 1
