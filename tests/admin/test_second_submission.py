@@ -270,6 +270,7 @@ def test_old_submissions_are_deleted_by_the_next_one(client):
     assert Submission.objects.count() == 2
 
 
+@pytest.mark.quick
 def test_a_request_that_arrives_during_the_first_waits_for_its_result(transactional_db, client, monkeypatch):
     press, has_begun, write = SCENARIOS["schedule add"](client), Flag(), audit.write
 
