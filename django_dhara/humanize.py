@@ -31,21 +31,26 @@ def _escape_match(match: re.Match[str]) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration: "0.4 s", "40 s", "5 min", "3 h 20 min", "2 d 4 h"."""
+    """Format a duration: "0.4 s", "40 s", "1 min 30 s", "5 min", "3 h 20 min", "2 d 4 h"."""
     if 0 < seconds < 1:
         return _("%s s") % localize_decimal(f"{max(seconds, 0.001):.3f}".rstrip("0"))
     rounded = round(seconds)
-    if rounded < _MINUTE:
-        return _("%s s") % rounded
-    if rounded < _HOUR:
-        return _("%s min") % (rounded // _MINUTE)
-    if rounded < _DAY:
-        return _join_units(_("%s h") % (rounded // _HOUR), _("%s min"), rounded % _HOUR // _MINUTE)
-    return _join_units(_("%s d") % (rounded // _DAY), _("%s h"), rounded % _DAY // _HOUR)
+    if rounded < 2 * _MINUTE:
+        return format_period(rounded)
+    smallest_unit = _MINUTE if rounded < _DAY else _HOUR
+    return format_period(rounded - rounded % smallest_unit)
 
 
-def _join_units(larger_part: str, unit: str, remainder: int) -> str:
-    return f"{larger_part} {unit % remainder}" if remainder else larger_part
+def format_period(seconds: float) -> str:
+    """Format a duration that someone has configured, without rounding it: "2 min 30 s"."""
+    parts = []
+    for unit, length in (_("%s d"), _DAY), (_("%s h"), _HOUR), (_("%s min"), _MINUTE):
+        count, seconds = divmod(seconds, length)
+        if count:
+            parts.append(unit % int(count))
+    if seconds or not parts:
+        parts.append(_("%s s") % localize_decimal(f"{seconds:g}"))
+    return " ".join(parts)
 
 
 #: Unicode's directional isolates. They stop a right-to-left name from reordering the text around it.

@@ -7,27 +7,47 @@ import re
 from datetime import datetime
 from typing import Any
 
+from django.db.models import CharField, TextChoices
+from django.db.models.expressions import RawSQL
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_dhara import humanize
-from django_dhara.search.state_words import Pending, state_label, stored_state
+from django_dhara.database.link_sql import JOB_STATE
+from django_dhara.errors import TaskCanceled
+from django_dhara.search.state_words import SHOWN_STATE, Pending
 from django_dhara.states import State
 
-#: A symbol for each state, so that states can be distinguished without relying on color.
-STATE_SYMBOLS: dict[str, str] = {
-    Pending.READY: "○",
-    Pending.SCHEDULED: "◷",
-    Pending.RETRYING: "↻",
-    Pending.WAITING: "◔",
-    State.PENDING: "○",
-    State.HELD: "◇",
-    State.RUNNING: "▸",
-    State.COMPLETED: "✓",
-    State.DEAD: "✕",
-    State.CANCELED: "⊘",
+
+class Job(TextChoices):
+    """The names under which a COMPLETED task is shown unless its subtasks have completed too; see `JOB_STATE`."""
+
+    PART_DEAD = "PART_DEAD", gettext_lazy("Subtask dead")
+    PART_OPEN = "PART_OPEN", gettext_lazy("Subtask unfinished")
+    PART_CANCELED = "PART_CANCELED", gettext_lazy("Subtask canceled")
+
+
+#: The color, symbol and label of each state, from most to least urgent. The symbols make colors unnecessary.
+STATE_LOOKS: dict[str, tuple[str, str, Any]] = {
+    state: (kind, sign, state.label)
+    for state, kind, sign in (
+        (State.DEAD, "dead", "✕"),
+        (Job.PART_DEAD, "dead", "!"),
+        (State.RUNNING, "running", "▸"),
+        (Job.PART_OPEN, "running", "◑"),
+        (State.PENDING, "pending", "○"),
+        (Pending.READY, "pending", "○"),
+        (Pending.SCHEDULED, "pending", "◷"),
+        (Pending.RETRYING, "pending", "↻"),
+        (Pending.WAITING, "pending", "◔"),
+        (State.HELD, "held", "◇"),
+        (State.CANCELED, "canceled", "⊘"),
+        (Job.PART_CANCELED, "canceled", "⊘"),
+        (State.COMPLETED, "completed", "✓"),
+    )
 }
 
 #: Names are truncated to this length on list pages.
@@ -89,11 +109,23 @@ def _time_element(when: datetime, text: str, tense: str) -> SafeString:
     return format_html(markup, tense, when.isoformat(), exact_time(when), text)
 
 
+def badge_state() -> RawSQL:
+    """Return an expression for the state that a task's badge shows. It takes the task's subtasks into account."""
+    return RawSQL(f"coalesce({JOB_STATE}, {SHOWN_STATE})", (), CharField())  # noqa: S611 - constants
+
+
 def state_badge(state: str) -> SafeString:
     """Return a colored badge with the name and symbol of a state."""
-    if state not in STATE_SYMBOLS:
-        return colored_label("unknown", "?", visible(state))
-    return colored_label(stored_state(state).lower(), STATE_SYMBOLS[state], state_label(state))
+    return colored_label(*state_look(state))
+
+
+def state_look(state: str) -> tuple[str, str, Any]:
+    return STATE_LOOKS.get(state) or ("unknown", "?", visible(state))
+
+
+def alert(kind: str, text: str) -> SafeString:
+    """Return a sentence that stands out in a status panel."""
+    return format_html('<strong class="dhara-alert dhara-{}">{}</strong>', kind, text)
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:
@@ -189,6 +221,15 @@ def missing_task_message(id_: object) -> str:
 def unknown_backend_message() -> str:
     """Return a message with `{}` in place of the backend's alias."""
     return _("The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project.")
+
+
+def no_worker_message() -> str:
+    return _("No live worker serves this queue. Start one with “manage.py dhara_worker”.")
+
+
+def is_stop(error_class: str | None) -> bool:
+    """Return whether this "error" is how a function stops when its task is canceled."""
+    return error_class == f"{TaskCanceled.__module__}.{TaskCanceled.__qualname__}"
 
 
 def attempts_allowed(task: Any) -> int:

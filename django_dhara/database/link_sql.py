@@ -39,6 +39,12 @@ IS_CLOSING = f"""coalesce(
 IS_CANCELED_JOB = f"""(task.state = 'COMPLETED' AND task.cancel_requested_at IS NOT NULL
     AND {CANCEL_MARK_SQL.format(task="task")} IS NOT NULL
     AND ({has_link("task.id", "PART", CANCELED)} OR {has_link("task.id", "CALL", CANCELED)}))"""
+#: SQL for what keeps the job of a COMPLETED row of `dhara_task` from being complete, or NULL. A link's status covers
+#: the subtasks at any depth.
+JOB_STATE = f"""CASE WHEN dhara_task.state <> 'COMPLETED' THEN NULL
+    WHEN {has_link("dhara_task.id", "PART", DEAD)} THEN 'PART_DEAD'
+    WHEN {has_link("dhara_task.id", "PART", OPEN)} THEN 'PART_OPEN'
+    WHEN {has_link("dhara_task.id", "PART", CANCELED)} THEN 'PART_CANCELED' END"""
 #: SQL condition: a failure handler is still waiting on the task set or workflow step that the row `link` belongs to.
 #: The condition is evaluated for every dead member of a set. To keep it cheap, it checks only a limited number of the
 #: tasks waiting on that set.

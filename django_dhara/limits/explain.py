@@ -74,6 +74,13 @@ def blocking_reasons(execute: Execute, backend: str, function: str, line: str) -
     ]
 
 
+def find_pauses(execute: Execute, backend: str, function: str, line: str) -> tuple[bool, list[str]]:
+    """Return whether a function is paused, and the names of the limits that are paused for these keys."""
+    keys = split_line(line)
+    capacities = Capacities(execute, backend, rules.current_rules(execute, backend) if keys else {}, keys, function)
+    return bool(capacities.pause), [split_key(key)[0] for key, room in capacities.items() if room.pause]
+
+
 def _label(key: str) -> str:
     name, value = split_key(key)
     names = {"limit": isolate_name(name), "key": MASK if is_secret_key(name, value) else isolate_name(value)}

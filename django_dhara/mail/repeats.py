@@ -95,7 +95,7 @@ def _report(run: Run, call: Call, mail: TaskResult) -> None:
     summary = "{subject!r} to {to}".format_map(call.kwargs) if keeps_summary else "a message"
     run.effects.suppressed_mails += 1
     message = (
-        f"Run {run.claim.lease} suppressed {summary}, because an earlier run had enqueued it as task "
-        f"{mail.id}. Messages suppressed in this run so far: {run.effects.suppressed_mails}."
+        f"Attempt {run.claim.attempt} suppressed {summary}, because it had already been enqueued as task {mail.id}. "
+        f"Messages suppressed so far: {run.effects.suppressed_mails}."
     )
     warn(WarningKind.MAIL_SUPPRESSED, message, run)

@@ -68,7 +68,7 @@ def test_the_page_shows_payload_result_attempts_and_timeline(frozen_clock, clien
     for part in ('"args": [17]', '"name": "x"', '{"sum": 19}', "no route to host", "Traceback: line 7", "2/5"):
         assert part in seen
     steps = [
-        "Enqueued 2026-10-14 14:20:50 UTC 1 min ago",
+        "Enqueued 2026-10-14 14:20:50 UTC 1 min 40 s ago",
         "Attempt 1: failed after 10 s",
         "Attempt 2 started 2026-10-14 14:22:25 UTC 5 s ago w1 box7:4711",
         "Completed 2026-10-14 14:22:30 UTC now",
@@ -625,6 +625,8 @@ def test_a_backend_with_mistakes_does_not_hide_the_others(settings):
         (0.25, "0.25 s"),
         (40.2, "40 s"),
         (59.6, "1 min"),
+        (90, "1 min 30 s"),
+        (121, "2 min"),
         (299.99, "5 min"),
         (3600, "1 h"),
         (12_000, "3 h 20 min"),

@@ -83,7 +83,7 @@ def test_open_keys_come_first_and_are_counted(admin_client):
     an_open_key(HOOKS, "old")
     a_recovering_key(HOOKS, "back")
     a_recovering_key(HOOKS, "recovered", recovers_until=ago(1))
-    assert "Keys: 2 open, 1 recovering, 1 paused" in shown(admin_client.get(LIST))
+    assert "webhooks ✕ Breaker open for 2 keys ▴ 1 key recovering ‖ 1 key paused" in shown(admin_client.get(LIST))
     page = shown(admin_client.get(page_of(HOOKS.name)))
     assert (f"old ✕ Breaker open {NOTE}" in page, "back ▴ Recovering 2 at once" in page) == (True, True)
     answer = Api(a_secret("read")).get("/limits/webhooks").json()

@@ -124,7 +124,7 @@ def test_a_capped_count_is_marked_with_a_plus(client, monkeypatch):
         a_task(queue="mail", run_at=ahead(60))
     real = stats.waiting
     monkeypatch.setattr(stats, "waiting", lambda *args: [w._replace(is_capped=True) for w in real(*args)])
-    assert "mail ✓ Active 0 – 5+" in shown(client.get(LIST))
+    assert "mail ! Not served 0 – 5+" in shown(client.get(LIST))
 
 
 def test_slow_parts_are_reported_and_the_rest_is_shown(client, monkeypatch):
@@ -295,7 +295,7 @@ def test_every_page_shows_the_time_and_user_of_a_pause(frozen_clock, client):
     frozen_clock.advance(3)
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
         assert re.search(rf"paused for 3 s by {client.user.username}[,:.]", shown(client.get(address))), address
-    assert f"1 task is waiting. Paused 3 s ago by {client.user.username}" in shown(client.get("/admin/dhara/"))
+    assert f"1 task is ready. Paused 3 s ago by {client.user.username}" in shown(client.get("/admin/dhara/"))
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
     assert f"mail is paused. None of its tasks is due. Paused 3 s ago by {client.user.username}" in overview
@@ -345,7 +345,7 @@ def test_the_worker_list_shows_slots_memory_and_runs(client):
         ({"draining_at": ago(3)}, None, "This worker is draining. It has stopped claiming"),
         ({"heartbeat_at": ago(301)}, "lost", "This worker is lost: it has not sent a heartbeat for 5 min"),
         ({"heartbeat_at": ago(301)}, "lost_lately", "This worker is lost: it has not sent a heartbeat for 5 min"),
-        ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "This worker shut down normally 5 min ago"),
+        ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "This worker shut down 5 min ago"),
     ],
 )
 def test_lost_and_stopped_workers_appear_only_with_a_filter(client, columns, status, says):

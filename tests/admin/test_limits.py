@@ -53,7 +53,7 @@ def test_limit_pages_show_the_current_number_and_link_running_and_waiting_tasks(
 
 def test_a_rate_shows_its_period_and_the_next_token_of_each_key(client):
     rules.declare(here, "default", {"uneven": rules.DeclaredLimit(rules.Rule(1, 90.0), [])})
-    assert "Next start allowed now 1 per 90 s" in shown(client.get(LIST))
+    assert "Next start allowed now 1 per 1 min 30 s" in shown(client.get(LIST))
     call.enqueue("acme")
     taken()
     here("UPDATE dhara_limit_key SET tokens = -6500", {})

@@ -102,7 +102,7 @@ def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(c
 @pytest.mark.parametrize("state", State)
 def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
-    assert f"{text.STATE_SYMBOLS[state]} {'Ready' if state == State.PENDING else state.label} add(" in shown(
+    assert f"{text.STATE_LOOKS[state][1]} {'Ready' if state == State.PENDING else state.label} add(" in shown(
         client.get(LIST)
     )
 
@@ -115,7 +115,7 @@ def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
         (State.PENDING, {"run_at": ahead(330)}, "runs in 5 min"),
         (State.PENDING, {"run_at": ago(300)}, "due 5 min ago"),
         (State.RUNNING, {"attempted_at": ago(130)}, "started 2 min ago"),
-        (State.COMPLETED, {"finished_at": ago(90)}, "ended 1 min ago"),
+        (State.COMPLETED, {"finished_at": ago(90)}, "ended 1 min 30 s ago"),
     ],
 )
 def test_the_time_that_matters_depends_on_the_state(frozen_clock, client, state, columns, expected):

@@ -5,12 +5,14 @@ from django.contrib.admin.models import LogEntry
 
 from django_dhara.models import Command, Queue, Worker
 from django_dhara.operate import tasks
-from tests.support.browser import LOOKS, WIDE
+from tests.support.browser import LOOKS, NARROW, WIDE
 from tests.support.browser_fleet import (
     BUSY,
     fleet,  # noqa: F401
 )
+from tests.support.polling import NEVER, until
 from tests.support.rows import a_task, ago
+from tests.support.servers import crew, database  # noqa: F401
 
 pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
@@ -64,6 +66,53 @@ def test_an_operator_drains_one_worker_and_looks_at_its_threads(browse, fleet, p
         page.get_by_role("button", name="Show stacks").click()
         page.wait_for_selector("text=no response yet")
     assert sorted(Command.objects.filter(answered_at=None).values_list("verb", flat=True)) == ["DRAIN", "STACKS"]
+
+
+def test_a_supervisor_replaces_a_drained_worker(browse, crew, database, picture):
+    def mail_workers():
+        return [*Worker.objects.filter(queues=["mail"]).order_by("started_at")]
+
+    def status(worker):
+        page.goto(f"{WORKERS}{worker.pk}/change/")
+        return " ".join(page.locator(".dhara-status-panel").inner_text().split())
+
+    crew.run("dhara_worker", "--capacity", "mail:threads=1", DHARA_TEST_DEBUG="0", DHARA_DRAIN_SECONDS=0.1)
+    task = database.add("doze", "started", NEVER, queue="mail")
+    until(database.effects)
+    [old] = mail_workers()
+    with browse() as page:
+        assert status(old).startswith("This worker is alive.")
+        page.get_by_role("button", name="Drain").click()
+        page.get_by_role("button", name="Yes, drain").click()
+        page.wait_for_selector(".messagelist")
+        until(lambda: database.effects() == 2)
+        old, new = mail_workers()
+        said = status(old)
+        picture(page, "worker-replaced")
+        assert said.startswith("This worker shut down")
+        assert said.endswith(f"It interrupted 1 running task. Queue mail is served by {new.name}.")
+        page.get_by_role("link", name=new.name).click()
+        page.wait_for_url(f"**/{new.pk}/change/")
+        assert page.locator(f'a[href*="{task}"]').count() == 1
+        assert status(new).startswith("This worker is alive.")
+
+
+def test_the_action_bar_does_not_cover_the_focused_control(browse, picture):
+    is_uncovered = """() => {
+        const {bottom} = document.activeElement.getBoundingClientRect();
+        return bottom <= document.querySelector(".dhara-action-bar").getBoundingClientRect().top;
+    }"""
+    for _ in range(20):
+        a_task()
+    with browse(NARROW) as page:
+        page.goto("/admin/dhara/task/")
+        box = page.locator(".dhara-select").nth(8)
+        box.evaluate("box => { box.focus(); box.scrollIntoView({block: 'end'}); }")
+        page.keyboard.press("Space")
+        for _ in range(20):
+            page.wait_for_function(is_uncovered)
+            page.keyboard.press("Tab")
+        picture(page, "action-bar", whole=False)
 
 
 def test_the_keyboard_alone_drains_selected_workers(browse, fleet, picture, accessible):

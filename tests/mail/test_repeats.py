@@ -64,7 +64,7 @@ def test_a_bug_at_the_fourth_customer_sends_each_earlier_customer_one_mail(eithe
     result = fails_after(lambda context: [*map(send, addresses)], attempts=20)
     assert smtp.recipients == addresses
     assert {warning.kind for warning in result.warnings} == {"mail_suppressed"}
-    assert result.warnings[-1].message.endswith("in this run so far: 3.")
+    assert result.warnings[-1].message.endswith("Messages suppressed so far: 3.")
 
 
 def test_two_equal_mails_of_one_run_both_go_out_once(either, smtp):
@@ -363,3 +363,10 @@ def test_the_page_shows_what_was_suppressed(smtp, configure, admin_client, keeps
     assert "Email from an earlier run was not enqueued again" in page
     assert f"had enqueued it as task {mails.get().id}" in page
     assert ("ann@example.com" in page) == keeps_summary
+
+
+def test_the_warning_names_the_attempt_and_links_to_the_mail(smtp, admin_client):
+    result = fails_after(lambda context: send(["ann@example.com"]), attempts=2)
+    page, mail_id = admin_client.get(reverse("admin:dhara_task_change", args=[result.id])).text, mails.get().id
+    assert "Attempt 2 suppressed" in page
+    assert f'as task <a href="{reverse("admin:dhara_task_change", args=[mail_id])}">{mail_id}</a>.' in page

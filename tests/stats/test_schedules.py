@@ -113,11 +113,11 @@ def test_the_next_slots_are_one_line_if_there_are_schedules(db):
     a_schedule("later", due_at=ahead(7229))
     a_schedule("paused", paused_at=ago(1))
     assert lines() == ["Schedules 3 (1 paused)  Next sooner 10 min, later 2 h"]
-    a_schedule("sooner", due_at=ago(100))
+    a_schedule("sooner", due_at=ago(121))
     assert lines() == ["Schedules 3 (1 late, 1 paused)  Next later 2 h", "! Schedule sooner is late. " + NO_WORKER]
 
 
-NO_WORKER = "No worker is alive: start one. (1 min)"
+NO_WORKER = "No worker is alive: start one. (2 min)"
 
 
 def touched(statement):

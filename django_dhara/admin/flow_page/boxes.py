@@ -14,16 +14,14 @@ from django_dhara.admin import links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
-from django_dhara.admin.text import STATE_SYMBOLS, format_name, format_number, state_badge, visible
+from django_dhara.admin.text import STATE_LOOKS, Job, format_name, format_number, state_badge, state_look, visible
 from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph
-from django_dhara.search.state_words import Pending, state_label
+from django_dhara.search.state_words import Pending
 from django_dhara.states import State
 
-#: Task states, from most to least urgent. If a box represents several tasks, the task with the most urgent state
-#: determines the box's color and link.
-_STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
-_BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
+#: The order of the states in badges and progress bars.
+_STATE_ORDER = (State.COMPLETED, *Job, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, *Pending, State.HELD)
 #: The maximum length of a name in a box (in characters), the width of a progress bar (in pixels), and the minimum width
 #: of a segment of that bar (in pixels).
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
@@ -61,38 +59,34 @@ def diagram_context(graph: Graph, task: str, site: str, alias: str | None = None
 def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
     """Return a badge and a task count for each state that has at least one task."""
     return [
-        (state_badge(state), format_number(counts[state]) + "+" * is_partial)
-        for state in (*_BAR_STATE_ORDER[:-1], *Pending, State.HELD)
-        if counts[state]
+        (state_badge(state), format_number(counts[state]) + "+" * is_partial) for state in _STATE_ORDER if counts[state]
     ]
 
 
 def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, Any]:
-    counts = steps.count_by_state(step.members)
-    state = next((state for state in _STATES_BY_URGENCY if counts[state]), None)
-    linked_member = next((member for member in step.members if member.state == state), None)
+    """If a box stands for several tasks, the one with the most urgent state determines its color and link."""
+    counts = steps.count_by_shown_state(step.members)
+    members = (each for state in STATE_LOOKS for each in step.members if state == (each.shown_state or each.state))
+    linked_member = next(members, None)
+    state = linked_member and (linked_member.shown_state or linked_member.state)
+    kind, sign, status_text = state_look(state) if state else ("unknown", "–", "")
     title, has_many_tasks = _step_title(step), counts.total() > 1
     is_sample = graph.is_partial and not any(member.id in graph.counted for member in step.members)
-    status_text = ""
     if linked_member and has_many_tasks:
         total = format_number(counts.total()) + "+" * graph.is_partial
         status_text = _("%(done)s of %(total)s done") % {"done": format_number(counts[State.COMPLETED]), "total": total}
-    elif linked_member:
-        status_text = state_label(linked_member.shown_state or linked_member.state)
     return {
         "title": visible(title),
         "name": format_name(title),
         "short": truncate_name(title.rpartition(".")[2], MAX_NAME_LENGTH),
-        "status_text": status_text,
+        "status_text": str(status_text),
         "condition": step.condition,
         "condition_label": _condition_label(step),
-        "kind": state.lower() if state else "unknown",
-        "sign": STATE_SYMBOLS[state] if state else "–",
+        "kind": kind,
+        "sign": sign,
         "url": links.admin_url(site, "task_change", linked_member.id) if linked_member else "",
         "is_current": any(member.id == task for member in step.members),
-        "states": state_badges(
-            steps.count_by_shown_state(step.members), is_partial=graph.is_partial and has_many_tasks
-        ),
+        "states": state_badges(counts, is_partial=graph.is_partial and has_many_tasks),
         "is_many": has_many_tasks,
         "bar": [*_bar_segments(counts)] if has_many_tasks and not is_sample else [],
     }
@@ -119,14 +113,14 @@ def _condition_label(step: Step) -> str:
 
 
 def _bar_segments(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:
-    """Yield the state, left edge and width of each segment of a progress bar.
+    """Yield the color, left edge and width of each segment of a progress bar.
 
     Segments have a minimum width, so that one dead task among thousands is still visible.
     """
-    states = [state for state in _BAR_STATE_ORDER if counts[state]]
+    states = [state for state in _STATE_ORDER if counts[state]]
     proportional_width, left, cumulative_count = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
     for position, state in enumerate(states, 1):
         cumulative_count += counts[state]
         right = MIN_SEGMENT_WIDTH * position + proportional_width * cumulative_count // counts.total()
-        yield state.lower(), left, right - left
+        yield state_look(state)[0], left, right - left
         left = right

@@ -6,7 +6,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from django_dhara.admin.text import badge_state
+from django_dhara.models import Task
 from django_dhara.search.flow import Graph, Member
+from django_dhara.states import State
 
 #: The maximum number of rows, and the maximum number of steps per row. If a row contains more than `MAX_SEPARATE_BOXES`
 #: tasks with the same function, those tasks are merged into one box.
@@ -27,6 +30,15 @@ class Step:
         """The `when` of the step's tasks, or "" if it is unknown or differs between them."""
         conditions = {member.awaits for member in self.members if member.awaits}
         return conditions.pop() if len(conditions) == 1 else ""
+
+
+def with_job_states(alias: str, graph: Graph) -> Graph:
+    """Give each completed task that has subtasks the state of its whole job."""
+    owners = {edge.owner for edge in graph.edges if edge.is_part} & graph.members.keys()
+    jobs = Task.objects.using(alias).filter(id__in=owners, state=State.COMPLETED)
+    for id_, state in jobs.values_list("id", badge_state()):
+        graph.members[str(id_)] = graph.members[str(id_)]._replace(shown_state=state)
+    return graph
 
 
 def count_by_state(members: Iterable[Member]) -> Counter[str]:

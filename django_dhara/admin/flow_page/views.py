@@ -107,7 +107,7 @@ class FlowAdmin(TaskActionsAdmin):
 
     def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
         site = self.admin_site.name
-        graph = flow.read_graph(task.database, task.pk)
+        graph = steps.with_job_states(task.database, flow.read_graph(task.database, task.pk))
         counts = steps.count_by_state(graph.members.values())
         has_ended = counts.keys() <= {*FINAL, ""}
         is_applicable = {

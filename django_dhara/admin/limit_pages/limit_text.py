@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
 from urllib.parse import quote
 
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_dhara.admin import links
 from django_dhara.admin.text import (
@@ -19,7 +21,7 @@ from django_dhara.admin.text import (
     relative_time_html,
     visible,
 )
-from django_dhara.humanize import format_duration, format_number
+from django_dhara.humanize import format_duration, format_number, format_period
 from django_dhara.limits.explain import Outage, permits_of
 from django_dhara.limits.rules import Rule
 from django_dhara.stats.limit_backlog import Depth
@@ -34,18 +36,8 @@ def format_amount(rule: Rule, number: int | None) -> str:
     if rule.seconds in labels_by_period:
         return labels_by_period[int(rule.seconds)] % format_number(number)
     if rule.seconds:
-        return _("%(number)s per %(time)s") % {"number": format_number(number), "time": _format_period(rule.seconds)}
+        return _("%(number)s per %(time)s") % {"number": format_number(number), "time": format_period(rule.seconds)}
     return _("%s at once") % format_number(number)
-
-
-def _format_period(seconds: float) -> str:
-    """Format a period without rounding. `format_duration()` alone would show 90 seconds as one minute."""
-    is_whole_unit = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
-    return (
-        format_duration(seconds)
-        if is_whole_unit
-        else _("%s s") % format_number(int(seconds) if seconds == int(seconds) else seconds)
-    )
 
 
 def describe_options(rule: Rule) -> list[str]:
@@ -53,7 +45,7 @@ def describe_options(rule: Rule) -> list[str]:
         rule.per and _("for each %s") % visible(rule.per),
         rule.burst and _("bursts of %s") % format_number(rule.burst),
         rule.fifo and _("in order"),
-        rule.give_up_after and _("gives up after %s") % _format_period(rule.give_up_after),
+        rule.give_up_after and _("gives up after %s") % format_period(rule.give_up_after),
     ]
     return [text for text in options if text]
 
@@ -71,6 +63,24 @@ def status_badge(key: KeyState) -> str:
         "throttled": colored_label("pending", "▾", _("Throttled")),
         "paused": colored_label("pending", "‖", _("Paused")),
     }[key.status]
+
+
+def _limit_badges(limit: LimitState) -> Iterator[str]:
+    """Yield the badges of a limit. A limit with `per` has no capacity of its own, so they describe its keys."""
+    if not limit.rule.per or limit.whole.status in ("paused", "throttled"):
+        yield status_badge(limit.whole)
+    if not limit.rule.per:
+        return
+    opened, recovering = len(limit.open_keys), len(limit.recovering_keys)
+    paused, throttled = limit.paused_keys, limit.throttled_keys
+    for count, kind, sign, label in (
+        (opened, "dead", "✕", ngettext("Breaker open for %s key", "Breaker open for %s keys", opened)),
+        (recovering, "running", "▴", ngettext("%s key recovering", "%s keys recovering", recovering)),
+        (paused, "pending", "‖", ngettext("%s key paused", "%s keys paused", paused)),
+        (throttled, "pending", "▾", ngettext("%s key throttled", "%s keys throttled", throttled)),
+    ):
+        if count:
+            yield colored_label(kind, sign, label % format_number(count))
 
 
 def describe_pause(paused: PauseInfo, now: datetime) -> str:
@@ -121,8 +131,9 @@ def key_context(name: str, key: KeyState, now: datetime, site: str | None = None
         "amount": _("probes only") if key.outage else format_amount(rule, permits_of(capacity)),
         "outage": describe_outage(key.outage, site) if key.outage else "",
         "note": describe_pause(change.pause, now) if change.pause else throttle_note,
-        "running": format_number(key.running),
-        "token": _format_next_token(key.next_token_seconds),
+        # A task that calls a rate's `take()` is not counted, so a zero would prove nothing.
+        "running": format_number(key.running) if key.running or not rule.seconds else "–",
+        "token": "" if capacity.closed_seconds else _format_next_token(key.next_token_seconds),
         **backlog_context(key.waiting, now),
     }
 
@@ -134,15 +145,10 @@ def _format_next_token(seconds: float | None) -> str:
 
 
 def limit_context(limit: LimitState, now: datetime, site: str | None = None) -> dict[str, Any]:
-    keys = (
-        (_("%s open"), len(limit.open_keys) if limit.rule.per else 0),
-        (_("%s recovering"), len(limit.recovering_keys) if limit.rule.per else 0),
-        (_("%s paused"), limit.paused_keys),
-        (_("%s throttled"), limit.throttled_keys),
-        (_("%s changed"), limit.changed_keys),
-    )
+    look = ("running", "●", _("Holding tasks")) if limit.whole.waiting.number else ("completed", "✓", _("Nothing held"))
     return {
         **key_context(limit.name, limit.whole, now, site),
+        "badge": format_html_join(" ", "{}", zip(_limit_badges(limit))) or colored_label(*look),
         "has_open_keys": bool(limit.open_keys),
         "name": format_name(limit.name),
         "backend": format_name(limit.backend),
@@ -150,5 +156,5 @@ def limit_context(limit: LimitState, now: datetime, site: str | None = None) -> 
         "is_live": limit.is_live,
         "options": ", ".join(describe_options(limit.rule)),
         "in_code": format_amount(limit.rule, limit.rule.number),
-        "special_keys": ", ".join(text % format_number(count) for text, count in keys if count),
+        "changed_keys": limit.changed_keys,
     }

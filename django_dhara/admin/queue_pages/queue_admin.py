@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import quote as url_quote
 from urllib.parse import urlencode
@@ -27,8 +28,16 @@ from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
-from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, visible, worker_name
-from django_dhara.humanize import NO_BREAK, format_duration, format_number, format_rate, format_short_time
+from django_dhara.admin.text import (
+    NAME_LENGTH,
+    age_html,
+    colored_label,
+    format_name,
+    no_worker_message,
+    visible,
+    worker_name,
+)
+from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
 from django_dhara.operate import tasks as operations
 from django_dhara.search.state_words import Pending, state_label
@@ -36,6 +45,7 @@ from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
 from django_dhara.stats.collected import format_total
 from django_dhara.stats.current import count_not_due
+from django_dhara.stats.overview_data import load_section
 
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
@@ -95,7 +105,8 @@ class QueueAdmin(DetailAdmin):
             "queue": formatted_queue,
             "charts": history.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,
-            "functions": self._function_rows(request, queues.database, row),
+            "functions": self._function_rows(queues, row),
+            "is_slow": queues.slow,
             "entries": [*history.log_rows(Queue, row.key, queues.now)],
             **extra_context,
         }
@@ -145,17 +156,15 @@ class QueueAdmin(DetailAdmin):
             database=queues.database,
         )
 
-    def _function_rows(self, request: HttpRequest, alias: str, row: QueueRow) -> list[dict[str, Any]]:
+    def _function_rows(self, queues: QueueData, row: QueueRow) -> list[dict[str, Any]]:
         """Return the functions that ran in the last hour, most frequent first."""
-        try:
-            totals = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
-        except stats.TooSlow:
-            return []
-        url, params = links.admin_url(self.admin_site.name, "task_changelist"), databases.query_params(alias)
+        site, alias = self.admin_site.name, queues.database
+        read_totals = partial(stats.totals, alias, row.backend, RANGES["1h"], "function", queue=row.queue)
+        totals = load_section(queues.slow, "functions", read_totals) or {}
         return [
             {
                 "name": format_name(function),
-                "address": f"{url}?{urlencode({'queue': row.queue, 'function': function, **params})}",
+                "address": links.task_list_url(site, alias, queue=row.queue, function=function),
                 "runs": format_number(tally.runs),
                 "failed": format_number(tally.failed),
                 "times": [_nonbreaking_duration(tally.run_time(fraction)) for fraction in (0.5, 0.95)],
@@ -225,8 +234,10 @@ class FormattedQueue:
     def badge(self) -> SafeString:
         if self.row.paused_at:
             return colored_label("pending", "‖", _("Paused"))
-        if self.row.is_unserved:
-            return colored_label("dead", "!", _("Not served"))
+        if not self.row.is_known:
+            return colored_label("canceled", "?", _("Unknown"))
+        if not self.row.servers:
+            return colored_label("dead" if self.row.is_unserved else "canceled", "!", _("Not served"))
         if self.row.is_behind(self.now):
             return colored_label("dead", "▾", _("Behind"))
         return colored_label("completed", "✓", _("Active"))
@@ -258,10 +269,8 @@ class FormattedQueue:
         if row.servers:
             count = len(row.servers)
             yield ngettext("%s live worker serves this queue.", "%s live workers serve this queue.", count) % count
-        elif row.is_unserved and (row.ready or row.held.suspects):
-            yield _("Tasks are ready, but no live worker serves this queue.")
-        else:
-            yield _("No live worker serves this queue.")
+        elif row.is_known:
+            yield no_worker_message()
         if row.held.suspects:
             message = ngettext(
                 "%s task in this queue was running when its worker died. It will be retried in isolation.",
@@ -338,16 +347,7 @@ class FormattedQueue:
     @property
     def oldest(self) -> SafeString | str:
         """How long the queue's oldest ready task has been waiting."""
-        ready_since = self.row.ready_since
-        if ready_since is None:
-            return "–"
-        seconds = max((self.now - ready_since).total_seconds(), 0)
-        return format_html(
-            '<time datetime="{}" title="{}">{}</time>',
-            ready_since.isoformat(),
-            exact_time(ready_since),
-            format_duration(round(seconds)),
-        )
+        return age_html(self.row.ready_since, self.now) if self.row.ready_since else "–"
 
     @cached_property
     def recent(self) -> PeriodStats:

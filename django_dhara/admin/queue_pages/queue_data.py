@@ -59,15 +59,15 @@ class QueueRow:
 
     backend: str
     queue: str
-    #: Whether the queue is listed in the backend's QUEUES setting.
-    is_configured: bool = False
     waiting: QueueBacklog | None = None
     held: ActiveCounts = NO_ACTIVE_TASKS
     paused_at: datetime | None = None
     #: The user who paused the queue, if it was paused in the admin.
     paused_by: str = ""
-    #: The live workers that serve the queue.
+    #: The live, healthy workers that serve the queue.
     servers: Sequence[WorkerInfo] = ()
+    #: Whether the queue's tasks and workers were read in time.
+    is_known: bool = True
     #: Per-minute statistics for the last hour.
     points: Sequence[Point] = ()
 
@@ -80,10 +80,6 @@ class QueueRow:
         return self.waiting.ready if self.waiting else 0
 
     @property
-    def scheduled(self) -> int:
-        return self.waiting.scheduled if self.waiting else 0
-
-    @property
     def ready_since(self) -> datetime | None:
         return self.waiting.ready_since if self.waiting else None
 
@@ -91,7 +87,8 @@ class QueueRow:
     def is_unserved(self) -> bool:
         """Whether the queue has tasks that are ready or held by a limit, but no live worker to run them."""
         has_limited_tasks = self.waiting and self.waiting.in_line
-        return bool(self.ready or self.held.suspects or has_limited_tasks) and not self.servers and not self.paused_at
+        has_work = bool(self.ready or self.held.suspects or has_limited_tasks)
+        return has_work and self.is_known and not self.servers and not self.paused_at
 
     def is_behind(self, now: datetime) -> bool:
         """Whether a ready task has been waiting for too long, even though the queue has workers."""
@@ -151,7 +148,7 @@ def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
             yield alias, database, names
 
 
-def load_queues(database: str, history_of: str | None = None) -> QueueData:
+def load_queues(database: str, history_of: str | None = None, *, with_history: bool = True) -> QueueData:
     """Load the queues of a database.
 
     A queue is included if it is listed in TASKS, has unfinished tasks, has ever been paused, or was served by a worker
@@ -169,7 +166,7 @@ def load_queues(database: str, history_of: str | None = None) -> QueueData:
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*queues_by_backend, *(backend for backend, _ in names)}:
         read_series = partial(stats.series, database, backend, RANGES["1h"], "queue", queue=history_of)
-        series[backend] = load_section(data.slow, "past", read_series) or {}
+        series[backend] = (load_section(data.slow, "past", read_series) if with_history else None) or {}
         names |= {(backend, queue) for queue in series[backend]}
     workers = load_section(data.slow, "workers", lambda: stats.workers(database, None)) or []
     authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in pause_times.items() if at])
@@ -179,12 +176,14 @@ def load_queues(database: str, history_of: str | None = None) -> QueueData:
             QueueRow(
                 backend=backend,
                 queue=queue,
-                is_configured=queue in queues_by_backend.get(backend, ()),
                 waiting=backlogs.get((backend, queue)),
                 held=active_counts.get((backend, queue), NO_ACTIVE_TASKS),
                 paused_at=pause_times.get((backend, queue)),
                 paused_by=authors.get(make_key(backend, queue), ""),
-                servers=[worker for worker in workers if worker.serves(backend, queue)],
+                servers=[
+                    worker for worker in workers if worker.serves(backend, queue) and not fleet.is_unhealthy(worker)
+                ],
+                is_known={"waiting", "running", "workers"}.isdisjoint(data.slow),
                 points=series[backend].get(queue, ()),
             )
         )

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any
 
-from django.contrib.admin.utils import quote
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
@@ -15,7 +15,6 @@ from django_dhara.access import logs, reasons
 from django_dhara.admin import links
 from django_dhara.admin.calls import ShownCall
 from django_dhara.admin.limit_pages.limit_text import describe_outage
-from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks
 from django_dhara.admin.task_page.task_data import (
     MAX_CHILDREN,
@@ -26,16 +25,20 @@ from django_dhara.admin.task_page.task_data import (
 from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
+    colored_label,
     error_name,
     exact_time_html,
     first_line,
     format_duration,
     format_name,
     format_number,
+    is_stop,
     state_badge,
+    state_look,
     visible,
     visible_lines,
 )
+from django_dhara.humanize import format_period
 from django_dhara.states import State
 from django_dhara.tasks import registry
 from django_dhara.tasks.scopes import without_scope
@@ -43,50 +46,25 @@ from django_dhara.telemetry.task_warnings import MINOR_KINDS, describe_kind
 
 #: Attempts that all fail within this time do not outlast even a short outage.
 SHORT_RETRY_SECONDS = 60
-
-
-class FormattedAttempt(NamedTuple):
-    """A failed run, formatted for the template."""
-
-    #: None if the row records that a breaker gave up, rather than a run.
-    number: int | None
-    #: Whether this is the first run after a manual retry.
-    is_anew: bool
-    #: How the run ended, such as "Failed".
-    ended: str
-    error_class: SafeString
-    #: `message` is the first line of the error message. If there is more to the error message, `rest` holds the full
-    #: text.
-    message: str
-    rest: str
-    when: SafeString | str
-    seconds: str
-    worker: SafeString | str
-    traceback: str
-    pieces: list[tracebacks.TracebackSection]
-    #: The number of characters omitted from the start of the traceback.
-    left_out: int
+_TASK_ID = re.compile(r"(?<=task )([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
 
 
 def status_context(scene: TaskData) -> dict[str, Any]:
-    """Return the template context for the status section, which refreshes automatically.
-
-    The `scene` argument holds the data that was loaded for the task.
-    """
+    """Return the template context for the status section, which refreshes automatically."""
     task: Any = scene.task
     is_running = task.state == State.RUNNING
+    look = ("pending", "‖", _("Paused")) if scene.is_paused and task.state == State.PENDING else None
+    kind, sign, label = look or state_look(task.shown_state)
     return {
-        "badge": state_badge(task.shown_state),
+        "badge": colored_label(kind, sign, label),
+        "status_kind": kind,
         "status_sentences": [*timeline.describe_status(scene)],
         "gauge": live.parse_progress(task.progress_text) if is_running else None,
     }
 
 
 def page_context(scene: TaskData) -> dict[str, Any]:
-    """Return the template context for a task's detail page.
-
-    The `scene` argument holds the data that was loaded for the task.
-    """
+    """Return the template context for a task's detail page."""
     return {
         "data": scene,
         "heading": scene.calls[scene.task.id].html,
@@ -97,6 +75,7 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "documents": [document for document in scene.documents if document.name != "payload"],
         "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
+        "has_stopped": any(map(timeline.has_stopped, scene.attempts)),
         "warnings": [
             _format_warning(scene, warning)
             for warning in logs.display_warnings(scene.task, cut=scene.task.secrets.mask)
@@ -122,23 +101,21 @@ def _describe_short_retries(data: TaskData) -> dict[str, Any] | None:
     return context if seconds < SHORT_RETRY_SECONDS else None
 
 
-def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
+def _format_attempt(data: TaskData, attempt: Any) -> dict[str, Any]:
     message = first_line(attempt.message_text)
-    traceback_text = visible_lines(attempt.trace)
-    return FormattedAttempt(
-        number=None if timeline.is_given_up(attempt) else attempt.number,
-        is_anew=attempt.pk in timeline.restarted_attempt_ids(data),
-        ended=timeline.outcome_label(attempt),
-        error_class=format_name(error_name(attempt.error_class)),
-        message=message,
-        rest=visible_lines(attempt.message_text) if message != attempt.message_text.strip() else "",
-        when=exact_time_html(attempt.ended_at, data.now),
-        seconds=format_duration(max((attempt.ended_at - attempt.started_at).total_seconds(), 0)),
-        worker=timeline.worker_link(data, attempt.worker_id),
-        traceback=traceback_text,
-        pieces=tracebacks.split_traceback(attempt.trace, data.task.function),
-        left_out=max(attempt.trace_size - len(attempt.trace), 0),
-    )
+    return {
+        "number": None if timeline.is_given_up(attempt) else attempt.number,
+        "is_anew": attempt.pk in timeline.restarted_attempt_ids(data),
+        "ended": timeline.outcome_label(attempt),
+        "error_class": format_name(error_name(attempt.error_class)),
+        "message": message,
+        "rest": visible_lines(attempt.message_text) if message != attempt.message_text.strip() else "",
+        "when": exact_time_html(attempt.ended_at, data.now),
+        "seconds": timeline.format_run_time(attempt),
+        "worker": timeline.worker_link(data, attempt.worker_id),
+        "pieces": tracebacks.split_traceback(attempt.trace, data.task.function),
+        "left_out": max(attempt.trace_size - len(attempt.trace), 0),
+    }
 
 
 def _format_warning(data: TaskData, warning: logs.DisplayedWarning) -> dict[str, Any]:
@@ -148,9 +125,17 @@ def _format_warning(data: TaskData, warning: logs.DisplayedWarning) -> dict[str,
         "is_minor": warning.kind in MINOR_KINDS,
         "is_hidden": warning.message is None,
         "when": exact_time_html(warning.at, data.now),
-        "message": visible_lines(message),
+        "message": _link_task_ids(data, visible_lines(message)),
         "pieces": traceback_text and tracebacks.split_traceback(traceback_text, data.task.function),
     }
+
+
+def _link_task_ids(data: TaskData, text: str) -> SafeString:
+    pieces = (
+        links.link_or_text(links.admin_url(data.site, "task_change", piece), piece) if position % 2 else piece
+        for position, piece in enumerate(_TASK_ID.split(text))
+    )
+    return format_html_join("", "{}", zip(pieces))
 
 
 def _task_link(data: TaskData, id_: Any, path: str) -> SafeString | str:
@@ -175,7 +160,8 @@ def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
             yield label, number
     yield from ((label, exact_time_html(when, data.now)) for label, when in _times(data) if when)
     for limit, key in reasons.limit_keys(task):
-        yield _("Limit"), _limit_link(data, limit, key)
+        link = data.link("limit", limit)
+        yield _("Limit"), format_html("{} <code>{}</code>", link, format_name(key)) if key else link
     for _name, outage in reasons.outages(task.database, [task]).values():
         yield _("Breaker"), describe_outage(outage, data.site)
     yield from _extra_detail_rows(data)
@@ -196,22 +182,16 @@ def _times(data: TaskData) -> Iterator[tuple[str, datetime | None]]:
     yield _("Finished"), task.finished_at
 
 
-def _limit_link(data: TaskData, limit: str, key: str) -> SafeString | str:
-    url = data.url("limit", quote(queue_data.make_key(data.task.backend, limit)))
-    link = links.link_or_text(url, format_name(limit))
-    return format_html("{} <code>{}</code>", link, format_name(key)) if key else link
-
-
 def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     task = data.task
     if task.worker_id:
         yield _("Worker"), timeline.worker_link(data, task.worker_id)
     if task.timeout is not None:
-        yield _("Timeout"), format_duration(task.timeout)
+        yield _("Timeout"), format_period(task.timeout)
     yield from _retention_rows(task)
     if (key := without_scope(task.idempotency_key)) is not None:
         yield _("Idempotency key"), format_html("<code>{}</code>", visible(key))
-    if task.error_class:
+    if task.error_class and not is_stop(task.error_class):
         yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)
     if data.origin:
@@ -228,7 +208,7 @@ def _retention_rows(task: Any) -> Iterator[tuple[str, Any]]:
     keep, erase, erased = own_retention(task)
     if keep is not None:
         is_exact = task.state == State.COMPLETED and task.idempotency_key is None
-        yield _("Kept for") if is_exact else _("Kept for at least"), format_duration(keep)
+        yield _("Kept for") if is_exact else _("Kept for at least"), format_period(keep)
     if erase:
         yield _("Arguments and result"), _("Erased") if erased else _describe_pending_erasure(task)
 

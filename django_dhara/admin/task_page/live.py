@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -12,7 +11,7 @@ from django.db.models.functions import Cast, Left, Length, Now
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.task_page import tracebacks
-from django_dhara.admin.text import first_line, format_number, visible
+from django_dhara.admin.text import Job, first_line, format_number, visible
 from django_dhara.database import sql
 from django_dhara.models import Command, Task
 from django_dhara.progress.values import MAX_PROGRESS_LENGTH, parse_value
@@ -50,13 +49,13 @@ def parse_progress(text: str | None) -> Gauge | None:
 
 
 def refresh_interval(task: Any) -> float | None:
-    """Return the number of seconds until the next refresh, or None if the task has finished."""
-    if task.state == State.HELD:
-        return HELD_SECONDS
+    """Return the number of seconds until the next refresh, or None if the task and its subtasks have finished."""
+    if task.finished_at:
+        return HELD_SECONDS if task.shown_state == Job.PART_OPEN else None
     if task.state == State.PENDING:
         seconds_until_due: float = (task.run_at - task.now).total_seconds()
         return min(max(seconds_until_due, PROGRESS_SECONDS), SCHEDULED_SECONDS)
-    return PROGRESS_SECONDS if task.state == State.RUNNING else None
+    return HELD_SECONDS if task.state == State.HELD else PROGRESS_SECONDS
 
 
 def reload_marker(task: Any) -> str:
@@ -91,9 +90,8 @@ class Stack(NamedTuple):
     """A request for the stack of a running task, and the worker's response."""
 
     command: int
-    asked_at: datetime
     #: Whether the page should keep waiting for the worker's response.
-    waits: bool
+    waits: bool = False
     #: The function's current location in the code, and its stack frames, as reported by the worker.
     where: str = ""
     pieces: tuple[tracebacks.TracebackSection, ...] = ()
@@ -124,19 +122,16 @@ def get_stack(alias: str, task_id: UUID, command: int, function: str) -> Stack |
     if row is None:
         return None
     if row.answered_at is None:
-        is_waiting = (row.now - row.created_at).total_seconds() < STACK_TIMEOUT_SECONDS
-        return Stack(command, row.created_at, is_waiting, problem="" if is_waiting else _no_response_message())
-    return _parse_stack_response(row, function)
-
-
-def _parse_stack_response(command: Any, function: str) -> Stack:
-    match command.answer:
+        if (row.now - row.created_at).total_seconds() < STACK_TIMEOUT_SECONDS:
+            return Stack(command, waits=True)
+        problem = _("The worker has not responded. It may have died or lost its database connection.")
+        return Stack(command, problem=problem)
+    match row.answer:
         case {"stack": str(text), "where": str(location)}:
-            frames = tuple(tracebacks.split_traceback(text, function))
-            return Stack(command.pk, command.created_at, waits=False, where=visible(location), pieces=frames)
+            return Stack(command, where=visible(location), pieces=tuple(tracebacks.split_traceback(text, function)))
         case {"problem": str(problem)}:
-            return Stack(command.pk, command.created_at, waits=False, problem=_describe_problem(problem))
-    return Stack(command.pk, command.created_at, waits=False, problem=first_line(str(command.answer)))
+            return Stack(command, problem=_describe_problem(problem))
+    return Stack(command, problem=first_line(str(row.answer)))
 
 
 def _describe_problem(problem: str) -> str:
@@ -149,7 +144,3 @@ def _describe_problem(problem: str) -> str:
         ),
     }
     return descriptions.get(problem, visible(problem))
-
-
-def _no_response_message() -> str:
-    return _("The worker has not responded. It may have died or lost its database connection.")

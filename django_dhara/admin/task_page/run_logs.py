@@ -21,7 +21,7 @@ from django_dhara.access import logs
 from django_dhara.access.stored_secrets import secrets_of
 from django_dhara.admin.task_page import live, timeline
 from django_dhara.admin.task_page.views import TaskPageAdmin
-from django_dhara.admin.text import STATE_SYMBOLS, colored_label, relative_time_html, state_badge
+from django_dhara.admin.text import colored_label, relative_time_html, state_badge
 from django_dhara.models import Attempt, RunLog, Task
 from django_dhara.states import State
 
@@ -82,7 +82,7 @@ def _build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
     has_just_ended = task.finished_at is not None and task.now - task.finished_at < FINAL_WRITE_TIME
-    seconds = live.PROGRESS_SECONDS if has_just_ended else live.refresh_interval(task)
+    seconds = live.PROGRESS_SECONDS * has_just_ended if task.finished_at else live.refresh_interval(task)
     section = {"seconds": seconds, "query": f"?{PARAMETER}={selected.lease}" if selected else ""}
     log = RunLog.objects.using(task.database).filter(pk=(selected or stored[-1]).pk).first() if stored else None
     if log is None:
@@ -101,21 +101,21 @@ def _build_section(task: Any, requested: str) -> dict[str, Any]:
 def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[RunLink]:
     attempts = Attempt.objects.using(task.database).filter(task_id=task.pk, lease__in=[log.lease for log in stored])
     attempts = attempts.exclude(started_at=F("ended_at"), message__startswith="The breaker ")  # see `is_given_up()`
-    failures = {attempt.lease: attempt for attempt in attempts.only("lease", "ended")}
+    failures = {attempt.lease: attempt for attempt in attempts.only("lease", "ended", "error_class")}
     for log in reversed(stored):
         badge = _outcome_badge(task, log, failures.get(log.lease))
         yield RunLink(log.lease, log.attempt, relative_time_html(log.claimed_at, task.now), badge, log.lease == shown)
 
 
 def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeString:
-    if failure is not None:
-        return colored_label("dead", STATE_SYMBOLS[State.DEAD], timeline.outcome_label(failure))
+    if failure is not None and not timeline.has_stopped(failure):
+        return colored_label("dead", "✕", timeline.outcome_label(failure))
     is_latest = log.lease == task.lease
     if is_latest and task.state in (State.RUNNING, State.COMPLETED):
         return state_badge(task.state)
     if log.is_complete and not log.has_failed:
-        return colored_label("pending", STATE_SYMBOLS[State.PENDING], _("Snoozed"))
-    return colored_label("canceled", STATE_SYMBOLS[State.CANCELED], _("Stopped"))
+        return colored_label("pending", "○", _("Snoozed"))
+    return colored_label("canceled", "⊘", _("Stopped"))
 
 
 def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[Row]:

@@ -20,6 +20,7 @@ from django_dhara.admin.task_page.live import Gauge
 from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.task_page.time_axis import TimeAxis
 from django_dhara.admin.text import (
+    badge_state,
     colored_label,
     exact_time,
     format_duration,
@@ -32,7 +33,6 @@ from django_dhara.admin.text import (
     visible_lines,
 )
 from django_dhara.models import Step, Task
-from django_dhara.search.state_words import shown_state
 from django_dhara.states import FINAL, REVIVABLE, State, StepKind, StepState
 from django_dhara.steps import repair
 from django_dhara.steps.explain import WAIT_KINDS
@@ -109,7 +109,7 @@ def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> d
         may_see_logs=may_see_logs,
     )
     called_tasks: Any = Task.objects.using(task.database).only("function", "state", "started_at", "finished_at")
-    called = called_tasks.annotate(shown_state=shown_state()).in_bulk([id_ for step in page for id_ in step.tasks])
+    called = called_tasks.annotate(shown_state=badge_state()).in_bulk([id_ for step in page for id_ in step.tasks])
     calls = load_calls(task.database, called)
     for id_, called_task in called.items():
         called_task.call = calls.get(id_, ShownCall(called_task.function))
@@ -204,7 +204,7 @@ def _status(data: TaskData, step: DisplayedStep, *, has_failed: bool) -> tuple[s
         return "canceled", "–", _("Not finished")
     if step.kind == StepKind.EACH and data.task.state == State.RUNNING:
         return "running", "▸", _("In progress")
-    return "pending", "○", str(StepState.OPEN.label)
+    return ("pending", "‖", _("Paused")) if data.is_paused else ("pending", "○", str(StepState.OPEN.label))
 
 
 def _describe_duration(data: TaskData, step: DisplayedStep) -> SafeString | str:

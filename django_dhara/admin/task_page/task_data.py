@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.conf import settings
 from django.contrib.admin.models import LogEntry
+from django.contrib.admin.utils import quote
 from django.db.models import Func, IntegerField
 from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Left, Length, Now, Right
@@ -25,15 +26,15 @@ from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
-from django_dhara.admin.text import format_number, indent_json
+from django_dhara.admin.text import badge_state, format_name, format_number, indent_json
 from django_dhara.database import sql
 from django_dhara.encoding import stored_options
 from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.limits.explain import find_pauses
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.results import with_warnings
 from django_dhara.search import flow
-from django_dhara.search.state_words import shown_state
 from django_dhara.states import QUEUED, State
 from django_dhara.steps import path, waiting
 from django_dhara.tasks import registry
@@ -109,6 +110,9 @@ class TaskData:
     paused_by: str = ""
     #: Whether a live worker serves the task's queue.
     served: bool = True
+    is_function_paused: bool = False
+    #: The names of the limits whose pause holds the task.
+    paused_limits: Sequence[str] = ()
     #: For a held task, a description of what it is waiting for.
     waits_for: str | None = None
     #: The sleep, message or call at which a durable task is asleep.
@@ -124,6 +128,12 @@ class TaskData:
     forbidden: Collection[str] = ()
 
     @property
+    def is_paused(self) -> bool:
+        """Whether the task is due, but cannot start because of a pause."""
+        is_due = self.task.run_at <= self.now and not self.task.awaits
+        return is_due and bool(self.paused_at or self.is_function_paused or self.paused_limits)
+
+    @property
     def has_breaker(self) -> bool:
         task = registry.find(self.task.function) if self.task.line else None
         return any(limit.give_up_after for limit in getattr(task, "limits", ()))
@@ -131,6 +141,10 @@ class TaskData:
     def url(self, model: str, key: object) -> str:
         """Return the URL of the page of a worker, a queue or a limit, or "" if the user cannot open that page."""
         return "" if model in self.forbidden else links.admin_url(self.site, f"{model}_change", key)
+
+    def link(self, model: str, name: str, text: str = "") -> SafeString | str:
+        """Return a link to a queue or a limit of the task's backend."""
+        return links.link_or_text(self.url(model, quote(make_key(self.task.backend, name))), text or format_name(name))
 
 
 def forbidden_models(user: Any) -> set[str]:
@@ -169,7 +183,7 @@ def has_changed_steps(alias: str, task: Any) -> bool:
 
 def first_task(queryset: TaskQuerySet) -> Any:
     """Return the first task of the queryset without its large columns, or None if the queryset is empty."""
-    return next(iter(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=shown_state())), None)
+    return next(iter(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=badge_state())), None)
 
 
 def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:
@@ -183,13 +197,10 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
         task.result_text = logs.display_result(task.function, task.result_text, may_see_logs=may_see_logs)
         task.result_size = len(task.result_text)
     related_ids = [*(child[0] for child in children), *filter(None, [task.parent_id])]
-    return TaskData(
-        task=task,
-        site=site,
-        now=task.now,
+    return replace(
+        load_refresh_data(alias, task, site, attempts),
         attempts=attempts[:MAX_ATTEMPTS_SHOWN][::-1],
         more_attempts=attempts[0].total_count - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
-        workers=_load_workers(alias, task, attempts),
         entries=_load_log_entries(task.id),
         children=children,
         calls={task.id: ShownCall(task.function), **load_calls(alias, [task.id, *related_ids])},
@@ -200,9 +211,7 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
         step_count=0 if own_retention(task).erased else steps.count_steps(alias, task.id),
         corrections=corrections.read_corrections(alias, task.id, task.own_options),
         origin=origins.find_origin(alias, task, site),
-        **_waiting_reasons(alias, task),
         documents=[*build_documents(task)],
-        backend_known=_is_backend_known(task),
     )
 
 
@@ -226,36 +235,37 @@ def mask_secrets(alias: str, task: Any, attempts: Iterable[Any]) -> None:
         mask(attempt, "trace", "trace_size", secrets.mask)
 
 
-def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
+def load_refresh_data(alias: str, task: Any, site: str, attempts: Sequence[Attempt] = ()) -> TaskData:
     """Load only the data needed to refresh the status section. This takes just a few small queries."""
     return TaskData(
         task=task,
         site=site,
         now=task.now,
-        workers=_load_workers(alias, task, ()),
+        workers=_load_workers(alias, task, attempts),
         **_waiting_reasons(alias, task),
-        backend_known=_is_backend_known(task),
+        backend_known=task.backend in getattr(settings, "TASKS", {}),
     )
 
 
 def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
-    """Return the `TaskData` fields that explain why a pending or held task is waiting."""
+    """Return the `TaskData` fields that explain why a task is waiting, either to start or to be rescued."""
     if task.state not in QUEUED:
-        return {}
+        is_abandoned = task.state == State.RUNNING and task.lease_until <= task.now
+        return {"served": fleet.is_served(alias, task.queue, task.backend)} if is_abandoned else {}
     paused_queue = Queue.objects.using(alias).filter(backend=task.backend, name=task.queue, paused_at__isnull=False)
     paused_at, key = paused_queue.values_list("paused_at", flat=True).first(), make_key(task.backend, task.queue)
     wait = waiting.waits_of(sql.on(alias), [task]).get(task.id)
+    line = task.line if task.state == State.HELD else ""  # a pending task has its permits
+    is_function_paused, paused_limits = find_pauses(sql.on(alias), task.backend, task.function, line or "")
     return {
+        "is_function_paused": is_function_paused,
+        "paused_limits": paused_limits,
         "paused_at": paused_at,
         "paused_by": audit.find_authors(Queue, [(key, paused_at)]).get(key, "") if paused_at else "",
         "wait": wait,
         "waits_for": None if wait else reasons.waits_for(alias, task),
         "served": fleet.is_served(alias, task.queue, task.backend),
     }
-
-
-def _is_backend_known(task: Any) -> bool:
-    return task.backend in getattr(settings, "TASKS", {})
 
 
 def build_documents(task: Any) -> Iterable[Document]:
@@ -341,4 +351,4 @@ def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
 
 def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
     children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
-    return list(children.values_list("id", "function", shown_state())[: MAX_CHILDREN + 1])
+    return list(children.values_list("id", "function", badge_state())[: MAX_CHILDREN + 1])

@@ -11,19 +11,19 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.contrib.admin.utils import quote
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.access import reasons
-from django_dhara.admin import audit, links
+from django_dhara.admin import audit, databases, links
 from django_dhara.admin.overview_page.page import sentence_to_html
-from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page.task_data import TaskData, own_retention
 from django_dhara.admin.text import (
+    Job,
     age_html,
+    alert,
     attempts_allowed,
     error_name,
     exact_time,
@@ -31,6 +31,8 @@ from django_dhara.admin.text import (
     first_line,
     format_duration,
     format_name,
+    is_stop,
+    no_worker_message,
     relative_time_html,
     unknown_backend_message,
     visible,
@@ -73,21 +75,17 @@ def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
     match scene.task.state:
         case _ if scene.wait:
             yield from _describe_wait(scene, scene.wait)
-            yield from _describe_warnings(scene)
         case State.PENDING:
-            yield _describe_pending(scene)
-            yield from _describe_warnings(scene)
+            yield _("Due, but paused.") if scene.is_paused else _describe_pending(scene)
         case State.HELD:
             yield from _describe_held(scene)
-            yield from _describe_warnings(scene)
         case State.RUNNING:
             yield from _describe_running(scene)
         case State.DEAD:
             yield from _describe_dead(scene)
-            yield from _describe_end_reason(scene)
         case State.COMPLETED | State.CANCELED:
-            yield _describe_ended(scene)
-            yield from _describe_end_reason(scene)
+            yield _describe_job(scene) if scene.task.shown_state in Job.values else _describe_ended(scene)
+    yield from _describe_end_reason(scene) if scene.task.finished_at else _describe_warnings(scene)
     if not scene.backend_known:
         yield format_html(unknown_backend_message(), format_name(scene.task.backend))
 
@@ -160,28 +158,35 @@ def _describe_end_reason(data: TaskData) -> Iterator[SafeString | str]:
 
 
 def _describe_warnings(data: TaskData) -> Iterator[SafeString | str]:
-    if data.paused_at:
-        yield _describe_paused_queue(data, data.paused_at)
-    elif not data.served:
-        message = _("No live worker serves this queue.")
+    yield from (alert("pending", text) for text in _describe_pauses(data))
+    if not (data.served or data.paused_at):
         is_due = data.task.run_at <= data.now and not data.task.awaits
-        yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if is_due else message
-    if data.task.lost:
+        yield alert("dead", no_worker_message()) if is_due else no_worker_message()
+    if data.task.lost and data.task.state in QUEUED:
         yield _(
             "A worker died while running this task. The task will be isolated in a child process until one of its"
             " runs ends normally."
         )
 
 
-def _describe_paused_queue(data: TaskData, paused_at: datetime) -> SafeString:
-    url = data.url("queue", quote(make_key(data.task.backend, data.task.queue)))
-    link = links.link_or_text(url, format_html("{}", _("the queue's page")))
-    pause = audit.format_pause(paused_at, data.now, data.paused_by)
-    text = _(
-        "This task's queue has been paused for {}. The task will wait until the queue is resumed, which you "
-        "can do on {}."
-    )
-    return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
+def _describe_pauses(data: TaskData) -> Iterator[SafeString]:
+    """Yield a sentence for each pause that applies to the task, with a link to the page that can end it."""
+    task = data.task
+    if data.paused_at:
+        link = data.link("queue", task.queue, _("the queue's page"))
+        text = _(
+            "This task's queue has been paused for {}. The task will wait until the queue is resumed, which you "
+            "can do on {}."
+        )
+        yield format_html(text, audit.format_pause(data.paused_at, data.now, data.paused_by), link)
+    if data.is_function_paused:
+        url = "" if "limit" in data.forbidden else links.admin_url(data.site, "limit_changelist")
+        link = links.link_or_text(links.with_query(url, databases.query_params(task.database)), _("Limits"))
+        yield format_html(_("This task's function is paused. You can resume it under {}."), link)
+    for name in data.paused_limits:
+        yield format_html(
+            _("The limit {} is paused for this task. You can resume it on its page."), data.link("limit", name)
+        )
 
 
 def _describe_running(data: TaskData) -> Iterator[SafeString]:
@@ -192,9 +197,7 @@ def _describe_running(data: TaskData) -> Iterator[SafeString]:
         text, worker_link(data, task.worker_id), elapsed_html, task.failures + task.lost + 1, attempts_allowed(task)
     )
     if task.lease_until and task.lease_until <= data.now:
-        text = _(
-            "The task's lease expired {}. Its worker has died or lost its connection, so another worker will take over."
-        )
+        text = _("The task's lease expired {}. Its worker has died or lost its connection.")
     else:
         text = _("The task's lease expires {}. The worker renews it automatically as long as it is alive.")
     yield format_html(text, relative_time_html(task.lease_until, data.now))
@@ -202,7 +205,7 @@ def _describe_running(data: TaskData) -> Iterator[SafeString]:
         yield format_html(_("Asked to stop {}."), relative_time_html(task.cancel_requested_at, data.now))
 
 
-def _describe_dead(data: TaskData) -> Iterator[SafeString]:
+def _describe_dead(data: TaskData) -> Iterator[SafeString | str]:
     task, attempts_used = data.task, data.task.failures + data.task.lost
     elapsed_html = age_html(task.finished_at or data.now, data.now)
     if task.error_class == _WORKER_LOST and task.max_attempts > 1:
@@ -223,13 +226,22 @@ def _describe_dead(data: TaskData) -> Iterator[SafeString]:
     elif task.error_class:
         yield format_html(_("Its last error was {}."), format_name(error_name(task.error_class)))
     if (task.error_fingerprint or "").startswith(EXPECTED):
-        text = _("The task lists this error as expected, so it is not a dead letter.")
         if data.has_breaker:
-            text = _("Its breaker expects single keys to fail with this error, so the task is not a dead letter.")
-        yield format_html("{}", text)
+            yield _("Its breaker expects single keys to fail with this error, so the task is not a dead letter.")
+        else:
+            yield _("The task lists this error as expected, so it is not a dead letter.")
     elif task.is_resolved:
-        text = _("A copy of this task, or of the task that started it, has completed. It is no longer a dead letter.")
-        yield format_html("{}", text)
+        yield _("A copy of this task, or of the task that started it, has completed. It is no longer a dead letter.")
+
+
+def _describe_job(data: TaskData) -> SafeString:
+    text = {
+        Job.PART_DEAD: _("The function returned {}, but a subtask is dead. You can retry it in {}."),
+        Job.PART_OPEN: _("The function returned {}, but not all subtasks have finished. See {}."),
+        Job.PART_CANCELED: _("The function returned {}, but a subtask was canceled or deleted. See {}."),
+    }[data.task.shown_state]
+    link = links.link_or_text(links.admin_url(data.site, "task_flow", data.task.pk), _("the flow"))
+    return format_html(text, relative_time_html(data.task.finished_at, data.now), link)
 
 
 def _describe_ended(data: TaskData) -> SafeString:
@@ -297,22 +309,31 @@ def is_given_up(attempt: Any) -> bool:
 
 def _attempt_events(data: TaskData) -> Iterator[Event]:
     for attempt in data.attempts:
-        seconds = (attempt.ended_at - attempt.started_at).total_seconds()
-        is_restarted = attempt.pk in restarted_attempt_ids(data)
         text = _("Attempt {}: {} after {}")
-        if is_restarted:
+        if attempt.pk in restarted_attempt_ids(data):
             text = _("Attempt {}, numbered from 1 again after a manual retry: {} after {}")
-        title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
+        title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_run_time(attempt))
         error_class = format_name(error_name(attempt.error_class))
         error = format_html("<code>{}</code> {}", error_class, first_line(attempt.message_text))  # type: ignore[attr-defined]
         detail = format_html("{} · {}", error, worker_link(data, attempt.worker_id))
         if is_given_up(attempt):
             title, detail = format_html("{}", _("The breaker gave up")), error
-        yield _make_event(data, attempt.ended_at, "dead", title, detail)
+        yield _make_event(data, attempt.ended_at, "canceled" if has_stopped(attempt) else "dead", title, detail)
+
+
+def format_run_time(attempt: Attempt) -> str:
+    return format_duration(max((attempt.ended_at - attempt.started_at).total_seconds(), 0))
+
+
+def has_stopped(attempt: Attempt) -> bool:
+    """Return whether a run ended because it was asked to. It is stored like a failure."""
+    return attempt.ended == Attempt.Ended.FAILED and is_stop(attempt.error_class)
 
 
 def outcome_label(attempt: Attempt) -> str:
     """Return a label that says how an attempt ended."""
+    if has_stopped(attempt):
+        return _("Stopped")
     is_known = attempt.ended in Attempt.Ended.values
     return str(Attempt.Ended(attempt.ended).label) if is_known else visible(attempt.ended)
 
@@ -320,6 +341,8 @@ def outcome_label(attempt: Attempt) -> str:
 def _current_run_events(data: TaskData) -> Iterator[Event]:
     """Yield an event for the start of the current or successful run. `_attempt_events()` covers failed runs."""
     task = data.task
+    if data.step_count and task.started_at and task.state in QUEUED:
+        yield _make_event(data, task.started_at, "running", _("Started"))
     if task.state in (State.RUNNING, State.COMPLETED) and task.attempted_at:
         title = format_html(_("Attempt {} started"), task.failures + task.lost + 1)
         yield _make_event(data, task.attempted_at, "running", title, worker_link(data, task.worker_id))
@@ -360,7 +383,9 @@ def is_run_at_unset(scene: TaskData) -> bool:
 
 def _final_events(data: TaskData) -> Iterator[Event]:
     task = data.task
-    if task.finished_at:
+    if task.shown_state in Job.values:
+        yield _make_event(data, task.finished_at, "running", _("The function returned"))
+    elif task.finished_at:
         yield _make_event(data, task.finished_at, task.state.lower(), State(task.state).label)
     elif task.state in QUEUED and task.run_at > data.now and not is_run_at_unset(data):
         yield _make_event(data, task.run_at, "next", _("Due"))

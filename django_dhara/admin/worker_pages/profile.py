@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from django.template.defaultfilters import filesizeformat
@@ -11,31 +11,86 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import age_html, colored_label, format_name, host_and_pid, relative_time_html, visible
-from django_dhara.humanize import format_number
-from django_dhara.operate.fleet import Status, is_unhealthy
-from django_dhara.stats import Tally
+from django_dhara.admin import links
+from django_dhara.admin.queue_pages import queue_data
+from django_dhara.admin.text import (
+    age_html,
+    alert,
+    colored_label,
+    format_name,
+    host_and_pid,
+    relative_time_html,
+    visible,
+    worker_name,
+)
+from django_dhara.humanize import format_number, format_period
+from django_dhara.operate.fleet import Status, is_unhealthy, serves_queue
+from django_dhara.stats import Point, Tally
+
+#: The maximum number of other workers, and of queues, that a worker's status names.
+MAX_NAMED = 10
 
 
 def worker_badge(worker: Any) -> SafeString:
     """Return the label for a worker's status, or for its being unhealthy."""
-    return colored_label("dead", "!", _("Unhealthy")) if is_unhealthy(worker) else badge(worker.status.upper())
-
-
-def badge(status: str) -> SafeString:
-    """Return a worker's status as a colored label with an icon."""
+    if is_unhealthy(worker):
+        return colored_label("dead", "!", _("Unhealthy"))
     kind, icon, label = {
         Status.ALIVE: ("completed", "✓", _("Alive")),
         Status.DRAINING: ("pending", "▾", _("Draining")),
         Status.LATE: ("dead", "!", _("Late")),
         Status.LOST: ("dead", "✕", _("Lost")),
         Status.STOPPED: ("canceled", "■", _("Stopped")),
-    }[Status(status)]
+    }[Status(worker.status.upper())]
     return colored_label(kind, icon, label)
 
 
-def describe_status(worker: Any) -> Iterator[SafeString | str]:
-    """Yield sentences that describe the worker's status."""
+def describe_status(worker: Any, site: str, last_hour: Sequence[Point]) -> Iterator[SafeString | str]:
+    """Yield sentences that describe the worker's status and, unless it claims tasks, who serves its queues."""
+    yield from _describe_process(worker)
+    if interrupted := sum(point.tally.counts["interrupted"] for point in last_hour):
+        message = ngettext("It interrupted %s running task.", "It interrupted %s running tasks.", interrupted)
+        yield message % format_number(interrupted)
+    if worker.running and worker.status not in (Status.ALIVE, Status.DRAINING):
+        count = worker.running[0].number
+        message = ngettext(
+            "It still has %s task. Only a live worker can rescue it, after its lease has expired.",
+            "It still has %s tasks. Only a live worker can rescue them, after their leases have expired.",
+            count,
+        )
+        yield message % format_number(count)
+    if worker.status != Status.ALIVE or is_unhealthy(worker):
+        yield from _describe_successors(worker, site)
+
+
+def _describe_successors(worker: Any, site: str) -> Iterator[SafeString]:
+    queues = queue_data.load_queues(worker.database, with_history=False)
+    rows = [
+        row
+        for row in queues.rows
+        if row.is_known
+        and row.backend == worker.backend
+        and serves_queue(row.queue, worker.queues, worker.exclude_queues)
+    ]
+    if unserved := [row.queue for row in rows if not row.servers]:
+        message = ngettext(
+            "No live worker serves queue {}. Start one with “manage.py dhara_worker”.",
+            "No live worker serves the queues {}. Start one with “manage.py dhara_worker”.",
+            len(unserved),
+        )
+        yield alert("dead", format_html(message, _join_first([*map(format_name, unserved)])))
+    if others := {each.id: each for row in rows for each in row.servers}:
+        names = [worker_name(each, links.admin_url(site, "worker_change", id_)) for id_, each in others.items()]
+        served = [format_name(row.queue) for row in rows if row.servers]
+        message = ngettext("Queue {} is served by {}.", "The queues {} are served by {}.", len(served))
+        yield format_html(message, _join_first(served), _join_first(names))
+
+
+def _join_first(names: Sequence[str]) -> SafeString:
+    return format_html_join(", ", "{}", zip([*names[:MAX_NAMED], *"…" * (len(names) > MAX_NAMED)]))
+
+
+def _describe_process(worker: Any) -> Iterator[SafeString | str]:
     heartbeat_age = age_html(worker.heartbeat_at, worker.now)
     match worker.status:
         case Status.ALIVE if is_unhealthy(worker):
@@ -46,34 +101,24 @@ def describe_status(worker: Any) -> Iterator[SafeString | str]:
             yield _("The reason is in the worker's log.")
         case Status.ALIVE:
             yield format_html(_("This worker is alive. Its last heartbeat was {} ago."), heartbeat_age)
+        case Status.DRAINING if not worker.draining_at:
+            yield _("This worker's version is too old to claim tasks. Stop it once its running tasks have finished.")
         case Status.DRAINING:
             yield _(
                 "This worker is draining. It has stopped claiming tasks, and will exit when its running tasks "
                 "finish or the drain timeout expires."
             )
         case Status.LATE:
-            yield format_html(
-                _(
-                    "This worker has not sent a heartbeat for {}, which is longer than its lease of {} s. Either it "
-                    "has died or it cannot reach the database."
-                ),
-                heartbeat_age,
-                f"{worker.lease_seconds:g}",
-            )
-            yield _("Other workers will take over its tasks when their leases expire. You do not need to do anything.")
-        case Status.LOST:
             message = _(
-                "This worker is lost: it has not sent a heartbeat for {}. Either it was killed or its machine is down."
+                "This worker has not sent a heartbeat for {}, which is longer than its lease of {} s. Either it "
+                "has died or it cannot reach the database."
             )
+            yield format_html(message, heartbeat_age, f"{worker.lease_seconds:g}")
+        case Status.LOST:
+            message = _("This worker is lost: it has not sent a heartbeat for {}. It was probably killed.")
             yield format_html(message, heartbeat_age)
-            yield _(
-                "Other workers have taken over its tasks. This worker will be removed from the list one day after "
-                "its last heartbeat."
-            )
         case Status.STOPPED:
-            yield format_html(
-                _("This worker shut down normally {}."), relative_time_html(worker.stopped_at, worker.now)
-            )
+            yield format_html(_("This worker shut down {}."), relative_time_html(worker.stopped_at, worker.now))
 
 
 def format_uptime(worker: Any) -> SafeString:
@@ -96,7 +141,7 @@ def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
     yield _("Heartbeat"), relative_time_html(worker.heartbeat_at, worker.now)
     if worker.draining_at:
         yield _("Draining"), relative_time_html(worker.draining_at, worker.now)
-    yield _("Lease"), _("%g s") % worker.lease_seconds
+    yield _("Lease"), format_period(worker.lease_seconds)
     yield _("Version"), visible(worker.version)
     yield _("Backend"), format_name(worker.backend)
     yield _("Id"), format_html("<code>{}</code>", worker.pk)
@@ -127,8 +172,10 @@ def format_slots(worker: Any) -> SafeString | str:
     return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', text, title, overflow_text)
 
 
-def format_run_counts(tally: Tally) -> SafeString | str:
+def format_run_counts(tally: Tally | None) -> SafeString | str:
     """Format the number of finished runs, and how many of them failed."""
+    if tally is None:
+        return "–"
     text = ngettext("%s run", "%s runs", tally.runs) % format_number(tally.runs)
     if not tally.failed:
         return text

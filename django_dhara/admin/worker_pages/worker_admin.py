@@ -44,7 +44,7 @@ from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import PRESENT, Status
 from django_dhara.states import State
-from django_dhara.stats import LOST_SECONDS, Tally
+from django_dhara.stats import LOST_SECONDS
 from django_dhara.stats.current import RECENTLY_LOST
 
 
@@ -99,7 +99,7 @@ class WorkerChangeList(BoundedChangeList):
         for worker in self.result_list:
             worker.database = alias
             worker.running = running_tasks.get(worker.pk, [])
-            worker.recent_totals = totals.get(str(worker.pk)) or Tally()
+            worker.recent_totals = totals[str(worker.pk)]
 
 
 def _attach_calls(request: HttpRequest, alias: str, tasks: list[Any]) -> None:
@@ -274,7 +274,8 @@ class WorkerAdmin(DetailAdmin):
         alias, is_present = worker.database, worker.status in PRESENT
         worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
         _attach_calls(request, alias, worker.running)
-        worker.recent_totals = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
+        worker.recent_totals = worker_data.recent_totals(alias)[str(worker.pk)]
+        last_hour = worker_data.last_hour_series(alias, worker.pk)
         commands = worker_data.recent_commands(alias, worker.pk)
         pending_verbs = {command.verb for command in commands if command.answered_at is None}
         may_view_stacks = self.may(request, Command.Verb.STACKS)
@@ -292,7 +293,7 @@ class WorkerAdmin(DetailAdmin):
             "database": worker.database,
             "badge": worker_badge(worker),
             "is_in_trouble": worker.status in (Status.LATE, Status.LOST) or fleet.is_unhealthy(worker),
-            "status_sentences": describe_status(worker),
+            "status_sentences": [*describe_status(worker, self.admin_site.name, last_hour)],
             "buttons": [
                 (LABELS[verb], self.object_url(worker.pk, verb.lower()), verb in pending_verbs)
                 for verb, is_applicable in available_commands.items()
@@ -302,7 +303,7 @@ class WorkerAdmin(DetailAdmin):
             "runs": self._running_task_items(worker),
             "all_runs": self._running_tasks_url(worker) if worker.running[MAX_TASKS_ON_PAGE - 1 :] else "",
             # Only the throughput chart is shown, because the statistics for a single worker include no durations.
-            "charts": history.last_hour_charts(worker_data.last_hour_series(alias, worker.pk), worker.now)[:1],
+            "charts": history.last_hour_charts(last_hour, worker.now)[:1],
             "hatch": HATCH,
             "now": worker.now,
             "commands": [*_command_rows(commands, worker, is_present=is_present)],

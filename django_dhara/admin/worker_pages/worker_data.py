@@ -42,12 +42,12 @@ def running_tasks(alias: str, workers: Iterable[UUID], named: int = MAX_TASKS_IN
     return tasks_by_worker
 
 
-def recent_totals(alias: str) -> Mapping[str, Tally]:
-    """Return the statistics of the last five minutes, by worker id."""
+def recent_totals(alias: str) -> Mapping[str, Tally | None]:
+    """Return the statistics of the last five minutes, by worker id. Each is None if they take too long to load."""
     try:
-        return stats.totals(alias, None, RANGES["5m"], "worker")
+        return defaultdict(Tally, stats.totals(alias, None, RANGES["5m"], "worker"))
     except stats.TooSlow:
-        return {}
+        return defaultdict(lambda: None)
 
 
 def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
