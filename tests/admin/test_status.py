@@ -165,7 +165,7 @@ def test_a_rate_does_not_claim_that_nothing_uses_it(client):
 def test_a_backfill_that_a_rate_holds_leads_to_its_pause(client):
     ROWS.take(), limits.pause(ROWS)
     held = a_task(State.HELD, function=taking_tokens.module_path, line=f"{ROWS.name}\n", snoozed=1, started_at=ago(5))
-    Step.objects.create(task_id=held.id, kind="EACH", name="read", state="OPEN")
+    Step.objects.create(task_id=held.id, kind="EACH", name="read", state="OPEN", started_at=ago(5))
     response = client.get(page_of(held))
     assert f"The limit {ROWS.name} is paused for this task." in shown(response)
     assert response.text.count(admin_limits.page_of(ROWS.name)) == 2
