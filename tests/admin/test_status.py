@@ -9,8 +9,6 @@ from django_dhara import cancel, limits, pause, revive, stats, task
 from django_dhara.models import Step
 from django_dhara.states import State
 from django_dhara.testing import run_all, run_one
-from tests.admin.test_fleet import LIST as QUEUES
-from tests.admin.test_fleet import WORKERS, queue_page, worker_page
 from tests.app.backfills import ROWS, taking_tokens
 from tests.app.jobs import part, split
 from tests.app.limited import LEDGER, book
@@ -23,6 +21,7 @@ from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, an_attempt
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
+QUEUES, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
 NO_WORKER = "Start one with “manage.py dhara_worker”."
 
 
@@ -33,6 +32,14 @@ def client():
 
 def page(result):
     return f"{LIST}{result.id}/change/"
+
+
+def queue_page(name):
+    return f"{QUEUES}default_3A{name}/change/"
+
+
+def worker_page(worker):
+    return f"{WORKERS}{worker.pk}/change/"
 
 
 def time_out(monkeypatch, name):
