@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import datetime
+from functools import cached_property
+from typing import Any, ClassVar
 
 from django import forms
-from django.contrib import admin, messages
-from django.contrib.admin.models import CHANGE, LogEntry
-from django.core.exceptions import PermissionDenied, ValidationError
+from django.contrib import admin
+from django.contrib.admin.models import ADDITION
+from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy, ngettext_lazy
 from django.views.decorators.debug import sensitive_variables
 
 from django_dhara.access import tokens
 from django_dhara.access.gate import disable_caching
+from django_dhara.admin import audit, databases
+from django_dhara.admin.actions.action import Action, Result
+from django_dhara.admin.actions.rows import DONE, RowAction
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.registration import PAGES, replace_stand_in
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
@@ -46,6 +52,13 @@ _SCOPE_PERMISSIONS = {
     ),
     "send": ("view_task", "send_message"),
     "logs": ("view_task", "view_log"),
+}
+_SCOPE_DESCRIPTIONS = {
+    "read": gettext_lazy("View tasks with their arguments and results, queues, workers, schedules, limits and events."),
+    "enqueue": gettext_lazy("Start tasks, set schedules and publish events."),
+    "operate": gettext_lazy("Cancel, retry and delete tasks, and control queues, schedules and limits."),
+    "send": gettext_lazy("Send messages to tasks, such as an approval."),
+    "logs": gettext_lazy("Read the logs of tasks."),
 }
 
 
@@ -78,7 +91,12 @@ class TokenForm(forms.Form):
         super().__init__(*args)
         self.may_correct = may_correct
         scopes_field: Any = self.fields["scopes"]
-        scopes_field.choices = [(scope, scope) for scope in scopes]
+        scopes_field.choices = [
+            (scope, format_html("<code>{}</code> {}", scope, _SCOPE_DESCRIPTIONS[scope])) for scope in scopes
+        ]
+        self.fields["expires_at"].help_text = (
+            _("In the time zone %s. Leave empty for a token that never expires.") % get_current_timezone_name()
+        )
 
     def clean_scopes(self) -> list[str]:
         scopes: list[str] = self.cleaned_data["scopes"]
@@ -88,18 +106,100 @@ class TokenForm(forms.Form):
             )
         return scopes
 
+    def clean_queues(self) -> list[str]:
+        text = self.cleaned_data["queues"]
+        queues = [queue.strip() for queue in text.split(",") if queue.strip()]
+        if text and not queues:
+            raise forms.ValidationError(_("Enter the name of a queue, or leave this field empty to allow all queues."))
+        return queues
+
+    def clean_expires_at(self) -> datetime | None:
+        expires_at: datetime | None = self.cleaned_data["expires_at"]
+        # Without USE_TZ, the value is in the local time of the process, which is what `timestamp()` assumes.
+        if expires_at and expires_at.timestamp() <= databases.now(tokens.alias()).timestamp():
+            raise forms.ValidationError(_("This time has already passed. Enter a time in the future."))
+        return expires_at
+
     @sensitive_variables()
     def save(self, created_by: str) -> tuple[Token, str] | None:
         """Create the token and return it with its secret. If the data is invalid, add a form error and return None."""
         data = self.cleaned_data
-        queues = [queue.strip() for queue in data["queues"].split(",") if queue.strip()]
         try:
             return tokens.create(
-                data["name"], data["scopes"], queues=queues, expires_at=data["expires_at"], created_by=created_by
+                data["name"],
+                data["scopes"],
+                queues=data["queues"],
+                expires_at=data["expires_at"],
+                created_by=created_by,
             )
         except ValueError as error:
             self.add_error(None, ValidationError(str(error)))
             return None
+
+
+class AddToken(Action):
+    """Shows the form, and then the new token's secret. The secret is never shown again."""
+
+    template, has_page, is_kept_for_back = "admin/dhara/token/add.html", True, True
+
+    def is_allowed(self) -> bool:
+        return bool(self.model_admin.has_add_permission(self.request))
+
+    @cached_property
+    def database(self) -> str:
+        return tokens.alias()
+
+    @property
+    def back(self) -> str:
+        """The list, or this form if the user may not see the list."""
+        return str(
+            self.model_admin.changelist_url if self.model_admin.has_view_permission(self.request) else self.request.path
+        )
+
+    @cached_property
+    def form(self) -> TokenForm:
+        may_correct = self.request.user.has_perm("dhara.enqueue_task")
+        return TokenForm(_grantable_scopes(self.request), self.data, may_correct=may_correct)
+
+    def context(self) -> dict[str, Any]:
+        return {"title": _("Add a token"), "scopes": _grantable_scopes(self.request)}
+
+    @sensitive_variables()
+    def perform(self) -> Result | None:
+        if (created := self.form.save(self.request.user.get_username())) is None:
+            return None
+        token, secret = created
+        context = {"title": _("New token"), "trail": self.model_admin.breadcrumbs(), "back": self.back}
+        context |= {"token": token, "secret": secret}
+        page = disable_caching(self.model_admin.render_page(self.request, "admin/dhara/token/made.html", context))
+        message = _(
+            "The token %s was created. It is shown only once. If you have not copied it, revoke it and add another."
+        )
+        return Result(message % visible(token.name), [audit.entry_for(token, "Added.", ADDITION)], page=page)
+
+
+class Revoke(RowAction):
+    permission, label, logged, is_dangerous = "change_token", gettext_lazy("Revoke"), "Revoked.", True
+    outcomes: ClassVar = {
+        DONE: ngettext_lazy("%(count)s token revoked", "%(count)s tokens revoked", "count"),
+        "refused": ngettext_lazy("%(count)s was already revoked", "%(count)s were already revoked", "count"),
+    }
+    question = ngettext_lazy("Revoke %(count)s token?", "Revoke %(count)s tokens?", "count")
+    warning = gettext_lazy(
+        "Requests with these tokens will be refused. This cannot be undone, but you can create new tokens."
+    )
+    confirming_label = gettext_lazy("Yes, revoke")
+
+    @cached_property
+    def database(self) -> str:
+        return tokens.alias()
+
+    def describe(self, row: Any) -> tuple[Any, Any, Any]:
+        columns = self.model_admin
+        return columns.status_(row), columns.name_(row), format_html("{} {}", _("last used"), columns.used_(row))
+
+    def change(self, row: Any) -> str:
+        return DONE if tokens.revoke(row.pk) else "refused"
 
 
 class TokenAdmin(ReadOnlyAdmin):
@@ -108,9 +208,8 @@ class TokenAdmin(ReadOnlyAdmin):
     search_fields = ("name",)
     search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)
-    actions = ("revoke",)
+    list_actions: ClassVar = {"revoke": Revoke}
     change_form_template = "admin/dhara/token/page.html"
-    add_form_template = "admin/dhara/token/add.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = admin.ModelAdmin.get_queryset(self, request).using(tokens.alias()).annotate(now=Now())
@@ -118,9 +217,6 @@ class TokenAdmin(ReadOnlyAdmin):
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("dhara.add_token")
-
-    def has_revoke_permission(self, request: HttpRequest) -> bool:
-        return request.user.has_perm("dhara.change_token")
 
     @admin.display(description=gettext_lazy("name"))
     def name_(self, token: Any) -> SafeString:
@@ -155,53 +251,8 @@ class TokenAdmin(ReadOnlyAdmin):
     def used_(self, token: Any) -> SafeString | str:
         return relative_time_html(token.used_at, token.now) if token.used_at else _("never")
 
-    @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
-    def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Revoke the selected tokens. This cannot be undone, so a confirmation page is shown first."""
-        if "confirmed" not in request.POST:
-            return self._confirm_revocation(request, list(queryset))
-        revoked_tokens = [token for token in queryset if tokens.revoke(token.pk)]
-        user: Any = request.user
-        LogEntry.objects.log_actions(user.pk, revoked_tokens, CHANGE, "Revoked.")
-        count = len(revoked_tokens)
-        message = ngettext("%s token revoked.", "%s tokens revoked.", count) % count
-        self.message_user(request, message, messages.SUCCESS if count else messages.WARNING)
-        return None
-
-    def _confirm_revocation(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
-        title = ngettext("Revoke %s token?", "Revoke %s tokens?", len(rows)) % len(rows)
-        return self.confirm(
-            request,
-            title,
-            rows,
-            description=_(
-                "Requests with these tokens will be refused. This cannot be undone, but you can create new tokens."
-            ),
-            subjects=[
-                (self.status_(row), self.name_(row), format_html("{} {}", _("last used"), self.used_(row)))
-                for row in rows
-            ],
-            button=_("Yes, revoke"),
-            is_dangerous=True,
-        )
-
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        """Show the form, or the new token's secret after the form is submitted. The secret is never shown again."""
-        if not self.has_add_permission(request):
-            raise PermissionDenied
-        scopes = _grantable_scopes(request)
-        data = request.POST if request.method == "POST" else None
-        form = TokenForm(scopes, data, may_correct=request.user.has_perm("dhara.enqueue_task"))
-        token_and_secret = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
-        if token_and_secret is None:
-            return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
-        token, secret = token_and_secret
-        self.log_addition(request, token, "Added.")
-        return self._render_token_page(request, "made", _("New token"), token=token, secret=secret)
-
-    def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
-        context = {"title": title, "trail": self.breadcrumbs(), "back": self.changelist_url, **extra_context}
-        return disable_caching(self.render_page(request, f"admin/dhara/token/{template}.html", context))
+        return AddToken(self, request).respond()
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:
