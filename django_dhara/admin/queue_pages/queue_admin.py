@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
@@ -86,11 +86,10 @@ class QueueAdmin(DetailAdmin):
         queues, row = queue_data.find_queue(queue_data.database_for_key(key, databases.selected_alias(request)), key)
         if row is None:
             return self.redirect_with_warning(request, self.missing_message(key))
-        formatted_queue = self._format_queue(request, queues, row)
         context = {
             "title": visible(row.queue),
             "database": queues.database,
-            "queue": formatted_queue,
+            "queue": self._format_queue(request, queues, row),
             "charts": history.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,
             "functions": self._function_rows(queues, row),
@@ -126,7 +125,7 @@ class QueueAdmin(DetailAdmin):
                 "address": links.task_list_url(site, alias, queue=row.queue, function=function),
                 "runs": format_number(tally.runs),
                 "failed": format_number(tally.failed),
-                "times": [_nonbreaking_duration(tally.run_time(fraction)) for fraction in (0.5, 0.95)],
+                "times": _format_percentiles(tally.run_time, (0.5, 0.95)),
             }
             for function, tally in sorted(totals.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
         ]
@@ -242,10 +241,6 @@ class FormattedQueue:
         return format_html('{} <small title="{}">+{}</small>', text, title, format_number(suspects))
 
     @property
-    def scheduled(self) -> SafeString | str:
-        return self.not_due[0][1]
-
-    @property
     def not_due(self) -> list[tuple[str, SafeString | str]]:
         """The label and number of the scheduled tasks, and of whatever else is waiting for its time."""
         collected = format_total([self.row.waiting.collected] if self.row.waiting else [])
@@ -300,9 +295,10 @@ class FormattedQueue:
         return history.hourly_sparkline(self.row.points)
 
 
-def _nonbreaking_duration(seconds: float | None) -> str:
-    """Format a duration with a non-breaking space between the number and the unit."""
-    return format_short_time(seconds).replace(" ", NO_BREAK)
+def _format_percentiles(
+    percentile: Callable[[float], float | None], shares: Iterable[float] = (0.5, 0.95, 0.99)
+) -> str:
+    return " / ".join(format_short_time(percentile(share)).replace(" ", NO_BREAK) for share in shares)
 
 
 class PeriodStats(NamedTuple):
@@ -322,11 +318,11 @@ class PeriodStats(NamedTuple):
 
     @property
     def latencies(self) -> str:
-        return " / ".join(_nonbreaking_duration(self.tally.latency(fraction)) for fraction in (0.5, 0.95, 0.99))
+        return _format_percentiles(self.tally.latency)
 
     @property
     def times(self) -> str:
-        return " / ".join(_nonbreaking_duration(self.tally.run_time(fraction)) for fraction in (0.5, 0.95, 0.99))
+        return _format_percentiles(self.tally.run_time)
 
     @property
     def failed(self) -> str:

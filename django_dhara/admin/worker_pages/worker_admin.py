@@ -90,21 +90,19 @@ class WorkerChangeList(BoundedChangeList):
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
         self.result_list = list(self.result_list)
-        alias = databases.selected_alias(request)
-        running_tasks = worker_data.running_tasks(alias, [worker.pk for worker in self.result_list])
-        _attach_calls(request, alias, [task for tasks in running_tasks.values() for task in tasks])
-        totals = worker_data.recent_totals(alias)
-        for worker in self.result_list:
-            worker.database = alias
-            worker.running = running_tasks.get(worker.pk, [])
-            worker.recent_totals = totals[str(worker.pk)]
+        _attach_work(request, databases.selected_alias(request), self.result_list, MAX_TASKS_IN_LIST)
 
 
-def _attach_calls(request: HttpRequest, alias: str, tasks: list[Any]) -> None:
-    """Set `call` on each task. It has the arguments only if the user may view tasks."""
+def _attach_work(request: HttpRequest, alias: str, workers: list[Any], max_tasks: int) -> None:
+    """Give each worker its running tasks and its statistics. Only a user who may view tasks gets their arguments."""
+    running = worker_data.running_tasks(alias, [worker.pk for worker in workers], max_tasks)
+    tasks: list[Any] = [task for each in running.values() for task in each]
     calls = load_calls(alias, (task.pk for task in tasks)) if request.user.has_perm("dhara.view_task") else {}
     for task in tasks:
         task.call = calls.get(task.pk, ShownCall(task.function))
+    totals = worker_data.recent_totals(alias)
+    for worker in workers:
+        worker.database, worker.running, worker.recent_totals = alias, running[worker.pk], totals[str(worker.pk)]
 
 
 class WorkerAdmin(DetailAdmin):
@@ -189,18 +187,12 @@ class WorkerAdmin(DetailAdmin):
 
     def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
-        worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
-        _attach_calls(request, alias, worker.running)
-        worker.recent_totals = worker_data.recent_totals(alias)[str(worker.pk)]
+        _attach_work(request, alias, [worker], MAX_TASKS_ON_PAGE)
         last_hour = worker_data.last_hour_series(alias, worker.pk)
         commands = worker_data.recent_commands(alias, worker.pk)
         pending_verbs = {command.verb for command in commands if command.answered_at is None}
-        may_view_stacks = self.offers(request, "stacks")
-        stack_replies = (
-            [command for command in commands if command.verb == Command.Verb.STACKS and command.answered_at]
-            if may_view_stacks
-            else []
-        )
+        replies = (command for command in commands if command.verb == Command.Verb.STACKS and command.answered_at)
+        reply = next(replies, None) if self.offers(request, "stacks") else None
         available_commands = {
             Command.Verb.DRAIN: worker.status in (Status.ALIVE, Status.LATE),
             Command.Verb.STACKS: is_present,
@@ -224,8 +216,8 @@ class WorkerAdmin(DetailAdmin):
             "hatch": HATCH,
             "now": worker.now,
             "commands": [*_command_rows(commands, worker, is_present=is_present)],
-            "stacks": worker_data.stacks(alias, stack_replies[0]) if stack_replies else [],
-            "stacks_at": relative_time_html(stack_replies[0].answered_at, worker.now) if stack_replies else "",
+            "stacks": worker_data.stacks(alias, reply) if reply else [],
+            "stacks_at": relative_time_html(reply.answered_at, worker.now) if reply else "",
             "entries": [*history.log_rows(Worker, str(worker.pk), worker.now)],
         }
 
