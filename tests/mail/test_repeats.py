@@ -361,7 +361,7 @@ def test_the_page_shows_what_was_suppressed(smtp, configure, admin_client, keeps
     result = fails_after(lambda context: send(), attempts=2)
     page = admin_client.get(reverse("admin:dhara_task_change", args=[result.id])).text
     assert "Email from an earlier run was not enqueued again" in page
-    assert f"had enqueued it as task {mails.get().id}" in page
+    assert f">{mails.get().id}</a>. Messages suppressed" in page
     assert ("ann@example.com" in page) == keeps_summary
 
 

@@ -7,7 +7,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote as url_quote
-from urllib.parse import urlencode
 
 from django.contrib.admin.utils import quote, unquote
 from django.http import HttpRequest, HttpResponse
