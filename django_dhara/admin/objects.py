@@ -16,6 +16,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 
+from django_dhara.access.chosen_rows import has_table
 from django_dhara.admin.links import link_or_text
 from django_dhara.admin.text import NAME_LENGTH, format_name
 from django_dhara.encoding.objects import Reference, normalize_key
@@ -91,6 +92,7 @@ def picker_context(request: HttpRequest, site: Any, field: Any) -> dict[str, Any
     model, key = field.field.model, str(field.value() or "")
     key = key if field.field.is_exact_key(key) else key.strip()
     may_choose = site.is_registered(model) and site.get_model_admin(model).has_view_or_change_permission(request)
+    may_choose = may_choose and has_table(model)
     reference = Reference((), model, key, router.db_for_write(model))
     return {
         "field": field,

@@ -95,8 +95,9 @@ def serves_queue(queue: str, queues: Any, exclude_queues: Any) -> bool:
 
 
 def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
-    """Return whether a live worker that is not draining serves this queue. If `backend` is None, any backend counts."""
+    """Return whether a healthy worker that is not draining serves this queue, in `backend` or else in any backend."""
     live_workers = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
+    live_workers = live_workers.exclude(concurrency=0)
     return any(
         serves_queue(queue, *options) for options in live_workers.values_list("queues", "exclude_queues")[:MAX_ROWS]
     )

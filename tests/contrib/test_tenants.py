@@ -271,3 +271,59 @@ def test_the_instances_in_a_result_come_from_the_schema_of_its_task(shop):
         "acme acme",
         "The schema 'acme', which had the instances in this value, no longer exists.",
     ]
+
+
+ADMIN_SETTINGS = """
+INSTALLED_APPS += [f"django.contrib.{name}" for name in ("admin", "auth", "sessions", "messages")]
+INSTALLED_APPS, TENANT_APPS = [*SHARED_APPS, "shop.ledger"], [*TENANT_APPS, "shop.ledger"]
+ROOT_URLCONF, STATIC_URL, ALLOWED_HOSTS = "shop.urls", "/static/", ["testserver"]
+from tests.settings import MIDDLEWARE, TEMPLATES
+"""
+LEDGER = {
+    "__init__": "",
+    "models": "from django.db import models\nclass Account(models.Model):\n    name = models.TextField()",
+    "admin": "from django.contrib import admin\nfrom .models import Account\nadmin.site.register(Account)",
+}
+URLS = "from django.contrib import admin\nfrom django.urls import path\nurlpatterns = [path('admin/', admin.site.urls)]"
+CLOSING = """
+from django_dhara import task
+from shop.ledger.models import Account
+
+@task
+def close(account: Account):
+    pass
+"""
+BROWSE = """
+import re
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.db import connection
+from django.test import Client
+from django.utils import timezone
+from django_tenants.utils import schema_context
+from django_dhara.models import Task
+from shop.models import Tenant
+call_command("migrate", run_syncdb=True, verbosity=0, skip_checks=True)
+connection.cursor().execute("CREATE SCHEMA acme; CREATE TABLE acme.ledger_account (id serial, name text)")
+Tenant.objects.bulk_create([Tenant(schema_name="acme")])
+with schema_context("acme"):
+    task = f"{close.enqueue(Account.objects.create(name='Savings')).id}/"
+Task.objects.update(state="DEAD", finished_at=timezone.now())
+client = Client()
+client.force_login(User.objects.create_superuser("operator"))
+pages = "run/?function=shop.tasks.close", f"{task}edit/", f"{task}correct/", f"{task}correct/"
+for page, key in zip(pages, [1, 2, 2, 1]):
+    form = client.get(f"/admin/dhara/task/{page}").text
+    data = dict(re.findall('name="([^"]+)" value="([^"]*)"', form)) | {"argument-account": key}
+    response = client.post(f"/admin/dhara/task/{page}", data)
+    print(response.status_code, "Each tenant has its own accounts" in response.text, "/admin/ledger/account/?" in form)
+"""
+
+
+def test_the_public_admin_can_keep_a_tenants_row_but_not_choose_one(shop):
+    shop.release("new", SETTINGS + ADMIN_SETTINGS, CLOSING, models=MODELS, urls=URLS)
+    (ledger := shop.folder / "new/shop/ledger").mkdir()
+    for name, text in LEDGER.items():
+        (ledger / f"{name}.py").write_text(text)
+    lines = shop.python("new", BROWSE).output().splitlines()
+    assert lines[-4:] == ["200 True False"] * 3 + ["302 False False"]

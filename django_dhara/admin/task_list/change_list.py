@@ -35,11 +35,13 @@ from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
+    badge_state,
     error_name,
     exact_time,
     first_line,
     format_name,
     format_number,
+    is_stop,
     relative_time,
     relative_time_html,
     short_time_html,
@@ -50,7 +52,6 @@ from django_dhara.database import sql
 from django_dhara.flows.explain import find_dead_upstreams
 from django_dhara.humanize import format_short_time
 from django_dhara.models import Attempt, Step, Task
-from django_dhara.search.state_words import shown_state
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 from django_dhara.steps.waiting import Wait, waits_of
 from django_dhara.tasks.sensitive import find_secrets
@@ -125,7 +126,7 @@ class TaskChangeList(BoundedChangeList):
                 )
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
-        rows: Any = self.queryset.filter(pk__in=self.page.ids).annotate(shown_state=shown_state()).order_by()
+        rows: Any = self.queryset.filter(pk__in=self.page.ids).annotate(shown_state=badge_state()).order_by()
         tasks_by_id = {task.pk: task for task in rows.defer(*task_data.LARGE_COLUMNS)}
         self.result_list = [tasks_by_id[id_] for id_ in self.page.ids if id_ in tasks_by_id]
         self.result_count = len(self.result_list)
@@ -272,7 +273,7 @@ class TaskChangeList(BoundedChangeList):
     def rows(self) -> Iterator[Row]:
         held_ids = [task.pk for task in self.result_list if task.state == State.HELD and task.awaits]
         dead_ids = find_dead_upstreams(sql.on(self.alias), held_ids)
-        failed_ids = [task.pk for task in self.result_list if task.error_class]
+        failed_ids = [task.pk for task in self.result_list if task.error_class and not is_stop(task.error_class)]
         waits = waits_of(sql.on(self.alias), self.result_list)
         calls, site = load_calls(self.alias, [*self.page.ids, *dead_ids.values()]), self.model_admin.admin_site
         messages = _last_error_messages(self.alias, [*failed_ids, *dead_ids.values()], calls)
@@ -328,7 +329,7 @@ def _last_error_messages(alias: str, failed_ids: Sequence[UUID], calls: Mapping[
 
 
 def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> Row:
-    error = visible(error_name(task.error_class or ""))
+    error = "" if is_stop(task.error_class) else visible(error_name(task.error_class or ""))
     short_error = error.rpartition(".")[2]
     return Row(
         id=task.pk,

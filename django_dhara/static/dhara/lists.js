@@ -33,6 +33,9 @@
         }
         last = input;
         showSelection();
+        if (input.matches(".dhara-select:focus-visible")) {
+            input.scrollIntoView({ block: "nearest" }); // the action bar may have just appeared on top of it
+        }
     }
 
     document.addEventListener("click", (event) => {
