@@ -331,31 +331,58 @@ def signals_list() -> str:
 
 def api_calls() -> str:
     """Every call of the API: what it takes, and how it is answered."""
-    return "\n\n".join(_call(each) for each in openapi.operations(_description()))
+    paths = _description()["paths"]
+    return "\n\n".join(_call(method, path, each) for path in paths for method, each in paths[path].items())
 
 
-def _call(each: openapi.Operation) -> str:
-    parts = [f"### {each.method} {each.path}", f"{each.summary}. {each.description}".strip(), f"Needs {each.needs}."]
-    if each.parameters:
-        rows = ["| parameter | | |", "|---|---|---|"]
-        rows += [f"| `{one.name}` | {one.kind} | {one.description} |" for one in each.parameters]
-        parts.append("\n".join(rows))
-    if each.body:
-        parts.append(f"Body: [{each.body}](#{each.body.lower()}).")
-    answers = ", ".join(f"{status} [{name}](#{name.lower()})" for status, name in each.answers)
-    conflict = ", or the problem 409" if "409" in each.problems else ""
+def _call(method: str, path: str, operation: dict[str, Any]) -> str:
+    details, _, needs = operation["description"].rpartition("\n\n")
+    parts = [f"### {method.upper()} {path}", f"{operation['summary']}. {details}".strip(), needs]
+    if parameters := operation["parameters"]:
+        rows = [_row(each["name"], each["schema"], each.get("description", "")) for each in parameters]
+        parts.append("\n".join(["| parameter | | |", "|---|---|---|", *rows]))
+    if "requestBody" in operation:
+        parts.append(f"Body: {_link_to_schema(operation['requestBody'])}.")
+    responses = operation["responses"]
+    answers = ", ".join(f"{status} {_link_to_schema(each)}" for status, each in responses.items() if int(status) < 300)
+    conflict = ", or the problem 409" if "409" in responses else ""
     return "\n\n".join([*parts, f"Answers: {answers}{conflict}."])
+
+
+def _link_to_schema(message: dict[str, Any]) -> str:
+    name = _type_of(message["content"]["application/json"]["schema"])
+    return f"[{name}](#{name.lower()})"
 
 
 def api_schemas() -> str:
     """Everything that is sent to the API, or answered."""
-    return "\n\n".join(_schema(*each) for each in openapi.schemas(_description()))
+    return "\n\n".join(_schema(*each) for each in sorted(_description()["components"]["schemas"].items()))
 
 
-def _schema(name: str, description: str, fields: list[openapi.Value]) -> str:
+def _schema(name: str, schema: dict[str, Any]) -> str:
     rows = ["| field | | |", "|---|---|---|"]
-    rows += [f"| `{one.name}` | {one.kind} | {one.description} |" for one in fields]
-    return "\n\n".join(filter(None, [f"### {name}", description, "\n".join(rows)]))
+    rows += [_row(field, each, each.get("description", "")) for field, each in schema.get("properties", {}).items()]
+    return "\n\n".join(filter(None, [f"### {name}", schema.get("description"), "\n".join(rows)]))
+
+
+def _row(name: str, schema: dict[str, Any], description: str) -> str:
+    return f"| `{name}` | {_type_of(schema)} | {description} |"
+
+
+def _type_of(schema: dict[str, Any]) -> str:
+    """The type of a schema, in a few words."""
+    if "$ref" in schema:
+        return str(schema["$ref"]).rpartition("/")[2]
+    for keyword in ("anyOf", "allOf", "oneOf"):
+        if keyword in schema:
+            return " or ".join(dict.fromkeys(map(_type_of, schema[keyword])))
+    if "enum" in schema:
+        return " or ".join(map(str, schema["enum"]))
+    if schema.get("type") == "array":
+        return f"list of {_type_of(schema.get('items', {}))}"
+    if "const" in schema:
+        return str(schema["const"])
+    return {"date-time": "time", "uuid": "UUID"}.get(schema.get("format", ""), str(schema.get("type", "any")))
 
 
 def api_problems() -> str:

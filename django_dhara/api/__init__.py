@@ -24,7 +24,8 @@ limits.py            limits: list, show, override, pause
 schedules.py         schedules: list, show, set, pause, run now, remove
 events.py            topics and events: list, publish
 fleet.py             queues, workers, counts
-openapi.py           the OpenAPI schema, and the HTML documentation that is generated from it
+openapi.py           the OpenAPI schema
+page.py, page.js     the page that shows the schema and sends requests
 """
 
 from importlib.util import find_spec

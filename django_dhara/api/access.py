@@ -119,11 +119,9 @@ def authenticate(request: HttpRequest) -> Caller:
 
 
 def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
-    failures = InvalidTokenThrottle(request)
-    failures.check()
     row = tokens.find(secret)
     if row is None:
-        failures.count()
+        _throttle(request)
         raise _unauthenticated_error("This token does not exist, has expired, or was revoked.")
     scopes, queues = _parse_names(row.scopes), _parse_names(row.queues)
     return Caller(f"token {row.name} ({row.pk})", lambda needs: {*needs.scopes} <= {*scopes}, queues)
@@ -161,28 +159,22 @@ def _check_csrf(request: HttpRequest) -> None:
         raise Problem("forbidden", f"Session-authenticated requests that change data require a CSRF token: {reason}")
 
 
-class InvalidTokenThrottle:
-    """Throttles IP addresses that send invalid tokens. Uses Django's cache, and does nothing if the cache fails."""
+def _throttle(request: HttpRequest) -> None:
+    """Count an invalid token, and raise `Problem` if its address has sent too many.
 
-    def __init__(self, request: HttpRequest) -> None:
-        client_ip = request.META.get("REMOTE_ADDR", "")
-        self._key = f"django_dhara.api.failures.{sha256(client_ip.encode()).hexdigest()[:32]}"
-        self._max_failures = project.read_with_fallbacks().api_failures_per_minute
+    Valid tokens are never throttled, because many clients may share an address, and tokens are too long to guess.
+    """
+    max_failures = project.read_with_fallbacks().api_failures_per_minute
+    if max_failures and _count_failure(request.META.get("REMOTE_ADDR", "")) > max_failures:
+        detail = "This token does not exist, has expired, or was revoked. This address has sent too many such tokens."
+        raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW_SECONDS)})
 
-    def check(self) -> None:
-        """Raise `Problem` if this IP address has already sent too many invalid tokens."""
-        if self._max_failures and (self._call_cache(lambda: cache.get(self._key)) or 0) >= self._max_failures:
-            detail = "Too many invalid tokens were sent from this address. Try again in a minute."
-            raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW_SECONDS)})
 
-    def count(self) -> None:
-        """Record one invalid token from this IP address."""
-        if self._max_failures and not self._call_cache(lambda: cache.add(self._key, 1, _WINDOW_SECONDS)):
-            self._call_cache(lambda: cache.incr(self._key))
-
-    def _call_cache(self, operation: Callable[[], Any]) -> Any:
-        try:
-            return operation()
-        except Exception as error:  # noqa: BLE001 - errors vary by cache backend, and `incr` fails on an expired key
-            log_lines.API_TOKENS_UNCOUNTED.log_throttled("", error_class=type(error).__name__)
-            return None
+def _count_failure(address: str) -> int:
+    """Return the number of invalid tokens from this address, including the current one, or 0 if the cache fails."""
+    key = f"django_dhara.api.failures.{sha256(address.encode()).hexdigest()[:32]}"
+    try:
+        return 1 if cache.add(key, 1, _WINDOW_SECONDS) else cache.incr(key) or 0  # some backends return None on errors
+    except Exception as error:  # noqa: BLE001 - errors vary by cache backend, and `incr` fails on an expired key
+        log_lines.API_TOKENS_UNCOUNTED.log_throttled("", error_class=type(error).__name__)
+        return 0

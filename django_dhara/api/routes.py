@@ -21,6 +21,7 @@ from django_dhara.api import (
     limits,
     logs,
     openapi,
+    page,
     problems,
     schedules,
     steps,
@@ -37,11 +38,14 @@ View = Callable[..., HttpResponse]
 _ENDPOINT_MODULES = (tasks, correct, logs, bulk, steps, flows, limits, schedules, events, fleet)
 
 
-def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
+def guard_view(
+    view: View, *, is_open: Callable[[], bool] = lambda: False, error_response: View = problems.error_response
+) -> View:
     """Wrap a view to authenticate the caller, limit the body size, and turn every error into a problem document.
 
     Args:
         is_open: returns whether the view can be called without authentication.
+        error_response: returns the response for a request and its exception.
     """
 
     def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
@@ -54,7 +58,7 @@ def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> Vi
             body.read_body(request)
             response = _raise_for_405(view(request, *args, **kwargs))
         except Exception as error:  # noqa: BLE001 - every error becomes a problem document
-            response = problems.error_response(request, error)
+            response = error_response(request, error)
         response = _add_cache_headers(request, response)
         request.method = original_method
         return response
@@ -115,9 +119,12 @@ def _build_patterns() -> list[Any]:
         pattern.callback = guard_view(
             _dispatch_ambiguous_url(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback
         )
+    page_view = guard_view(page.page_view, is_open=openapi.docs_are_public, error_response=page.error_response)
+    file_view = guard_view(page.file_view, is_open=lambda: True)  # the page needs its files to ask for a token
     docs_patterns = [
         path("openapi.json", guard_view(openapi.document_view, is_open=openapi.docs_are_public), name="openapi"),
-        path("docs", guard_view(openapi.page_view, is_open=openapi.docs_are_public), name="docs"),
+        path("docs", page_view, name="docs"),
+        *(path(f"docs/{name}", file_view, {"name": name}, name="docs_file") for name in page.FILES),
     ]
     return [*docs_patterns, *patterns, re_path("", guard_view(_not_found))]
 

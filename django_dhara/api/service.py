@@ -63,7 +63,8 @@ api = Api(
     title="django_dhara",
     version=__version__,
     description="Enqueue, list, cancel and retry tasks in a Dhara queue. Everything that this API does is also "
-    "available in Python.",
+    "available in Python.\n\nSend a token in the header `Authorization: Bearer dht_...`. Create one in the admin, or "
+    "with `manage.py dhara_token create`. Without a token, a request has the permissions of the logged-in user.",
     urls_namespace="dhara-api",
     openapi_url=None,
     docs_url=None,

@@ -17,8 +17,8 @@ from django.urls import get_resolver
 from django.views.debug import ExceptionReporter
 
 from django_dhara.access import tokens
-from django_dhara.api import service, urls
-from django_dhara.api.openapi import document, operations
+from django_dhara.api import page, service, urls
+from django_dhara.api.openapi import document
 from django_dhara.models import Token
 from tests.support.api import BASE, Api, a_secret, a_session, problem, rows
 from tests.support.api_calls import (
@@ -29,18 +29,18 @@ from tests.support.api_calls import (
     csrf,
     scene,  # noqa: F401
 )
+from tests.support.api_routes import ROUTES
 
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 
 def test_every_address_is_in_the_table():
-    described = {operation.id for operation in operations(document(f"{BASE}/"))}
     found = [pattern for pattern in get_resolver().url_patterns if str(pattern.pattern) == "dhara/"]
     [api] = found[0].url_patterns
     *routes, nothing = api.url_patterns
-    names = {pattern.name for pattern in routes} - {"api-root"}
+    names = {pattern.name for pattern in routes} - {"api-root", "docs_file"}
     assert str(nothing.pattern) == ""
-    assert described | {"openapi", "docs"} == set(CALLS)
+    assert set(ROUTES) | {"openapi", "docs"} == set(CALLS)
     assert names <= set(CALLS)
 
 
@@ -191,18 +191,25 @@ def test_an_invalid_token_is_not_created(db, name, scopes, queues):
 
 def test_too_many_wrong_tokens_are_429_until_the_minute_is_over(db, settings):
     settings.DHARA = {"API_FAILURES_PER_MINUTE": 3}
-    good = a_secret()
+    wrong = Api("dht_" + "x" * 43)
     for _ in range(3):
-        problem(Api("dht_" + "x" * 43).get("/tasks"), 401)
-    with CaptureQueriesContext(connection) as asked:
-        response = Api(good).get("/tasks")
+        problem(wrong.get("/tasks"), 401)
+    response = wrong.get("/tasks")
     assert problem(response, 429)
     assert response["Retry-After"] == "60"
-    assert asked.captured_queries == []
-    assert Api(client=a_session("view_task")).get("/tasks").status_code == 200
-    assert Api(good).client.get(f"{BASE}/tasks", headers=Api(good).headers, REMOTE_ADDR="10.0.0.9").status_code == 200
+    problem(wrong.client.get(f"{BASE}/tasks", headers=wrong.headers, REMOTE_ADDR="10.0.0.9"), 401)
     cache.clear()
-    assert Api(good).get("/tasks").status_code == 200
+    problem(wrong.get("/tasks"), 401)
+
+
+@pytest.mark.parametrize("kind", ["revoked", "expired", "unknown"])
+def test_invalid_tokens_do_not_lock_out_the_valid_ones_of_their_address(db, kind):
+    row, secret = tokens.create("old", ["read"])
+    changes = {"revoked": {"revoked_at": Now()}, "expired": {"expires_at": Now()}, "unknown": {"digest": b"other"}}
+    Token.objects.filter(pk=row.pk).update(**changes[kind])
+    assert {Api(secret).get("/queues").status_code for _ in range(25)} <= {401, 429}
+    assert Api(a_secret()).get("/queues").status_code == 200
+    assert Api(client=a_session("view_task")).get("/tasks").status_code == 200
 
 
 def test_valid_or_missing_tokens_do_not_count_as_failures(db, settings):
@@ -369,13 +376,41 @@ def test_the_description_names_the_cookie_of_this_site(settings):
     assert document("/")["components"]["securitySchemes"]["session"]["name"] == "shop_session"
 
 
-def test_the_page_has_no_script_no_style_and_no_foreign_host(api):
-    page = api.get("/docs").content.decode()
-    assert "<script" not in page
-    assert "style=" not in page
-    assert not re.search(r"(src|href)=\"(https?:)?//", page)
-    for operation in operations(document(f"{BASE}/")):
-        assert f'id="{operation.id}"' in page
+def test_the_page_and_its_files_need_no_static_files(api, settings):
+    """A manifest storage raises an error for any file that has not been collected."""
+    backend = "django.contrib.staticfiles.storage.ManifestStaticFilesStorage"
+    settings.STORAGES = {**settings.STORAGES, "staticfiles": {"BACKEND": backend}}
+    assert not settings.DEBUG
+    assert "ninja" not in settings.INSTALLED_APPS
+    sources = re.findall(r'<(?:script|link)[^>]* (?:src|href)="([^"]+)"', api.get("/docs").content.decode())
+    assert sources == [f"docs/{name}" for name in page.FILES]
+    for source in sources:
+        response = Api().get(f"/{source}")
+        assert response.status_code == 200
+        assert response["Content-Type"].startswith("text/css" if source.endswith(".css") else "text/javascript")
+        assert Api(**{"If-None-Match": response["ETag"]}).get(f"/{source}").status_code == 304
+
+
+def test_no_other_file_is_served(api):
+    problem(api.get("/docs/redoc.standalone.js"), 404)
+
+
+def test_a_browser_that_may_not_read_the_schema_is_asked_for_a_token(db):
+    for client, status, words in (None, 401, "/admin/login/?next="), (a_session(), 403, "dhara.view_task"):
+        response = Api(client=client, Accept="text/html,*/*;q=0.8").get("/docs")
+        assert (response.status_code, response["Content-Type"]) == (status, "text/html; charset=utf-8")
+        assert 'id="token-form"' in response.text
+        assert words in response.text
+        problem(Api(client=client, Accept="*/*").get("/docs"), status)
+        problem(Api(client=client, Accept="text/html").get("/openapi.json"), status)
+
+
+def test_only_a_complete_request_body_is_given_as_an_example():
+    """An empty selection would match all tasks."""
+    models = document("/")["components"]["schemas"]
+    examples = {name: model["examples"][0] for name, model in models.items() if "examples" in model}
+    assert examples["NewTask"] == {"type": "shop.tasks.send_receipt", "payload": {"order_id": 42}}
+    assert all(example and {*models[name]["required"]} <= {*example} for name, example in examples.items())
 
 
 def test_no_view_runs_in_the_transaction_of_a_request(monkeypatch):

@@ -14,7 +14,7 @@ from django_dhara.access import tokens
 from django_dhara.admin.schedule_pages.changes import ACTIONS
 from django_dhara.admin.tokens import _SCOPE_PERMISSIONS, TokenForm
 from django_dhara.api import decision
-from django_dhara.api.openapi import document, operations
+from django_dhara.api.openapi import document
 from django_dhara.events import topics
 from django_dhara.models import Schedule, Task
 from django_dhara.states import State
@@ -22,6 +22,7 @@ from tests.app.steps import echo
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret, a_session, problem, rows
 from tests.support.api_calls import CALLS, WRITES, call, csrf, in_a_thread, scene  # noqa: F401 - a fixture
+from tests.support.api_routes import ROUTES
 from tests.support.effort import some
 from tests.support.rows import a_task
 
@@ -78,7 +79,7 @@ def tried(caller, name, site):
 
 
 def test_every_route_has_a_decision():
-    assert set(DECISIONS) == {operation.id for operation in operations(document("/"))} | {"openapi", "docs"}
+    assert set(DECISIONS) == set(ROUTES) | {"openapi", "docs"}
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -90,7 +91,8 @@ def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
     rest = product([*zip(others), others, tokens.SCOPES], statuses)
     for scopes, queues in [*product([needed], statuses), (others, ()), *some(rest, 1)]:
         response, changed = tried(Api(a_secret(*scopes, queues=queues)), name, site)
-        expected, case = statuses[queues] if {*needed} <= {*scopes} else 403, (scopes, queues, response.content)
+        is_allowed = {*needed} <= {*scopes} or name in ("openapi", "docs")  # any token may read the schema
+        expected, case = statuses[queues] if is_allowed else 403, (scopes, queues, response.content)
         if expected is None:
             assert (response.status_code in (200, 201), bool(changed)) == (True, name in WRITES), case
         elif expected is EMPTY:

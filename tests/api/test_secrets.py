@@ -14,7 +14,7 @@ from django.utils.log import AdminEmailHandler
 
 from django_dhara.access import tokens
 from django_dhara.api import access
-from django_dhara.api.openapi import document, operations
+from django_dhara.api.openapi import document
 from django_dhara.formatters import JSONFormatter, LineFormatter
 from tests.support.api import BASE, Api, a_secret, problem, rows
 from tests.support.api_calls import CALLS, WRITES, call, scene  # noqa: F401
@@ -54,7 +54,7 @@ def converter_of(text, name):
     return text.partition(f":{name}>")[0].rpartition("<")[2]
 
 
-def test_without_credentials_only_the_liveness_probe_answers(db):
+def test_without_credentials_only_the_liveness_probe_and_the_files_of_the_apis_page_answer(db):
     found = list(addresses())
     assert {"livez", "readyz", "metrics", "docs", "openapi", "list_tasks"} <= {name for _, name in found}
     assert all("<" not in where for where, _ in found)
@@ -62,7 +62,7 @@ def test_without_credentials_only_the_liveness_probe_answers(db):
     for where, name in found:
         for method in ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"):
             response = Client(raise_request_exception=False).generic(method, where)
-            if name == "livez":
+            if name in ("livez", "docs_file"):
                 assert response.status_code == (200 if method in ("GET", "HEAD") else 405)
             else:  # `/readyz` and `/metrics` answer 405 to other methods, even without credentials
                 assert response.status_code in ((401,) if where.startswith(BASE) else (401, 405)), (method, where)
@@ -72,13 +72,13 @@ def test_without_credentials_only_the_liveness_probe_answers(db):
 
 def test_the_tested_calls_match_the_openapi_document():
     """`CALLS` covers every operation in the OpenAPI document, with the scope that the document states."""
-    described = {each.id: each for each in operations(document(f"{BASE}/"))}
     paths = document(f"{BASE}/")["paths"]
+    described = {each["operationId"]: method for methods in paths.values() for method, each in methods.items()}
     security = {each["operationId"]: each["security"] for methods in paths.values() for each in methods.values()}
     assert set(CALLS) - {"openapi", "docs"} == set(described)
-    for name, operation in described.items():
+    for name, described_method in described.items():
         method, _, _, scope, permissions = CALLS[name]
-        assert operation.method == method
+        assert described_method.upper() == method
         assert security[name][0] == {"token": scope.split()}
         assert {f"dhara.{each}" for each in permissions} >= set(security[name][1]["session"]), name
         assert (method == "GET") == (scope in ("read", "logs")), (
