@@ -61,10 +61,11 @@ class Report(NamedTuple):
     def details(self) -> str:
         """The numbers in the active language, such as "40 of 100, 2 failed"."""
         if self.done is None or self.total is None:
-            return "" if self.percent is None else _("%(percent)s%%") % {"percent": self.percent}
-        text = _("%(done)s of %(of)s") % {"done": format_number(self.done), "of": format_number(self.total)}
+            text = "" if self.percent is None else _("%(percent)s%%") % {"percent": self.percent}
+        else:
+            text = _("%(done)s of %(of)s") % {"done": format_number(self.done), "of": format_number(self.total)}
         failures = ngettext("%(count)s failed", "%(count)s failed", self.failed) % {"count": format_number(self.failed)}
-        return f"{text}, {failures}" if self.failed else text
+        return ", ".join(filter(None, [text, failures if self.failed else ""]))
 
     def as_json(self) -> dict[str, Any]:
         return {**self._asdict(), "finished": self.finished, "label": self.label}
@@ -91,9 +92,10 @@ def build(tally: FlowTally, *, total: int, is_expected: bool, show_message: bool
     else:
         # The last value that the function has reported may be from before its end.
         numbers = own._replace(done=own.total) if status == "succeeded" else own
+    failed = max(numbers.failed, 0 if status == "canceled" else members.failed)
+    status = "partial" if failed and status == "succeeded" else status
     percent = 100 if status in ("succeeded", "partial") else numbers.percent
     whole_percent = None if percent is None else int(round(percent, 6))
-    failed = 0 if status == "canceled" else members.failed
     return Report(status, whole_percent, numbers.done, numbers.total, failed, message)
 
 

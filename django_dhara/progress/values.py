@@ -17,6 +17,8 @@ class Reported(NamedTuple):
     done: float | None = None
     total: float | None = None
     message: str = ""
+    #: The number of items that have failed.
+    failed: int = 0
 
 
 def parse_value(text: str | None) -> Reported:
@@ -34,12 +36,14 @@ def parse_value(text: str | None) -> Reported:
 
 def _parse_dict(value: dict[str, Any]) -> Reported:
     message = next((value[key] for key in ("message", "step") if isinstance(value.get(key), str)), "")
+    failed = max(int(value["failed"]), 0) if _is_number(value.get("failed")) else 0
     for done_key, total_key in (("done", "of"), ("done", "total"), ("current", "total")):
         done, total = value.get(done_key), value.get(total_key)
         if _is_number(done) and _is_number(total) and total > 0:
-            return Reported(float(min(max(done / total, 0.0), 1.0)) * 100, done, total, message)
+            return Reported(float(min(max(done / total, 0.0), 1.0)) * 100, done, total, message, failed)
     percent = value.get("percent")
-    return Reported(float(percent) if _is_number(percent) and 0 <= percent <= 100 else None, message=message)
+    percent = float(percent) if _is_number(percent) and 0 <= percent <= 100 else None
+    return Reported(percent, message=message, failed=failed)
 
 
 def _to_percent(value: object) -> float | None:

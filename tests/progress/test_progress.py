@@ -111,6 +111,22 @@ def test_a_task_that_waits_for_a_retry_is_running_and_reveals_nothing(any_backen
         assert not re.search("secret|resizing|fails_halfway|ValueError", client.get(url, {"format": format_}).text)
 
 
+@pytest.mark.parametrize(
+    ("state", "value", "status", "details"),
+    [
+        ("RUNNING", {"done": 4, "of": 10, "failed": 2}, "running", "4 of 10, 2 failed"),
+        ("RUNNING", {"percent": 40, "failed": 2}, "running", "40%, 2 failed"),
+        ("RUNNING", {"failed": 2}, "running", "2 failed"),
+        ("COMPLETED", {"done": 9, "of": 10, "failed": 2}, "partial", "10 of 10, 2 failed"),
+        *(("COMPLETED", {"done": 9, "of": 9, "failed": each}, "succeeded", "9 of 9") for each in (0, -1, True, [3])),
+    ],
+)
+def test_a_single_task_shows_the_failures_that_it_reports(db, state, value, status, details):
+    html = tag(a_task(state, progress=value).id)
+    assert f'data-status="{status}"' in html
+    assert f"<span>{details}</span>" in html
+
+
 def test_the_message_is_shown_on_request_and_as_text(db):
     result = fails_halfway.enqueue("secret")
     run_one(raise_errors=False)
