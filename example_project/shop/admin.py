@@ -33,7 +33,7 @@ class ProductAdmin(ToLookAt):
 
 @admin.register(Order)
 class OrderAdmin(ToLookAt):
-    list_display = ("id", "placed_at", "quantity", "product", "total", "customer", tasks_link)
+    list_display = ("id", "placed_at", "quantity", "product", "price", "total", "customer", tasks_link)
     list_select_related = ("product",)
     actions = ("approve", "reject")
 
@@ -58,7 +58,7 @@ class OrderAdmin(ToLookAt):
         if result == "sent":
             self.message_user(request, f"Order {order.pk} is {'approved' if is_approved else 'rejected'}.")
         else:
-            problem = "has already been decided" if result else "needs no approval"
+            problem = {None: "needs no approval", "duplicate": "has already been decided"}.get(result, "is closed")
             self.message_user(request, f"Order {order.pk} {problem}.", messages.WARNING)
 
 

@@ -27,6 +27,11 @@ class ImportForm(forms.Form):
             raise forms.ValidationError("The file cannot be read. Save it as CSV with the encoding UTF-8.") from None
         if not {"name", "price"} <= set(reader.fieldnames or ()):
             raise forms.ValidationError("The first line must name the columns “name” and “price”.")
+        if not rows:
+            raise forms.ValidationError("The file has no products.")
+        # Otherwise the row “Tea,4,90” would set the price to 4.
+        if row := next((row for row in rows if any(row.get(None, ()))), None):
+            raise forms.ValidationError(f"The row of “{row['name']}” has too many commas. Write a price as 4.90.")
         return rows
 
     def start_import(self) -> TaskResult[int]:

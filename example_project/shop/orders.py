@@ -21,12 +21,12 @@ def place(product: Product, quantity: int, customer: str, *, card_works: bool = 
     """
     with transaction.atomic():
         order = Order.objects.create(product=product, quantity=quantity, customer=customer)
-        publish("order.placed", order_id=order.pk)
-        _charge(card_works)
+        publish("order.placed", order=order)
+        check_card(card_works)
     return order
 
 
-def _charge(card_works: bool) -> None:
-    """Charge last, to show the worst case: the tasks are already inserted, yet no worker may ever see them."""
+def check_card(card_works: bool) -> None:
+    """Called last, to show the worst case: the tasks are already inserted, yet no worker may ever see them."""
     if not card_works:
         raise PaymentDeclined

@@ -1,4 +1,7 @@
-"""The shop's background tasks, which run after each order and every night."""
+"""The shop's background tasks, which run after each order and every night.
+
+They take the order itself, and not its id, so that "Show tasks" in the admin finds them.
+"""
 
 import logging
 import random
@@ -9,6 +12,7 @@ from functools import partial
 from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.db.models import F, Sum
+from django.utils import timezone
 
 from django_dhara import Context, Discard, Rate, Snooze, cron, on, task
 from django_dhara.errors import TaskCanceled, TaskFailed, WaitTimeout
@@ -24,8 +28,6 @@ QUEUE = "shop"
 CARRIER = Rate(100, seconds=1, burst=20, name="carrier")
 #: A manager must approve a wholesale order whose total is higher than this.
 APPROVAL_LIMIT = 1000
-
-
 #: The number of calls that the supplier does not answer.
 UNANSWERED = 2
 
@@ -40,7 +42,7 @@ class SupplierClosed(Exception):
 
 @on("order.placed")
 @task(queue_name=QUEUE, takes_context=True, backoff=exponential(base=0.4, cap=2))
-def send_receipt(context: Context, order_id: int) -> None:
+def send_receipt(context: Context, order: Order) -> None:
     """Mail the receipt of an order, and keep a copy.
 
     A task runs at least once: if the worker is killed after saving the copy, the task runs again. So the function must
@@ -50,22 +52,21 @@ def send_receipt(context: Context, order_id: int) -> None:
     so the email itself is sent at least once.
     """
     _talk_to_mail_server()
-    if context.attempt == 1 and order_id % 10 == 0:
-        raise MailServerBusy(f"451 come back later (order {order_id})")
+    if context.attempt == 1 and order.pk % 10 == 0:
+        raise MailServerBusy(f"451 come back later (order {order.pk})")
     with transaction.atomic():
-        Receipt.objects.get_or_create(order_id=order_id)
+        Receipt.objects.get_or_create(order=order)
     _talk_to_mail_server()
 
 
 @on("order.placed")
 @task(queue_name=QUEUE, atomic=True)
-def restock(order_id: int) -> None:
+def restock(order: Order) -> None:
     """After a large order, note that as many pieces were ordered from the supplier.
 
     Incrementing a counter is not idempotent. With `atomic=True`, the task's writes and its completion commit in one
     transaction, so the increment happens exactly once, even if the worker is killed.
     """
-    order = Order.objects.get(pk=order_id)
     if order.quantity >= LARGE:
         time.sleep(random.uniform(0.02, 0.08))
         Product.objects.filter(pk=order.product_id).update(reordered=F("reordered") + order.quantity)
@@ -73,36 +74,35 @@ def restock(order_id: int) -> None:
 
 @on("order.placed")
 @task(queue_name=QUEUE, atomic=True)
-def pack(order_id: int) -> str:
+def pack(order: Order) -> str:
     """Tell the warehouse what to pack. The admin shows it as the task's result.
 
     A large order goes by carrier, which is a flow: a result as an argument makes `ship` wait for that task.
     """
-    order = Order.objects.select_related("product").get(pk=order_id)
     if order.quantity >= LARGE:
-        label = print_label.enqueue(order_id)
-        ship.enqueue(order_id, label.as_argument())
-        tell_support.using(after=label, when="dead").enqueue(order_id)
+        label = print_label.enqueue(order)
+        ship.enqueue(order, label.as_argument())
+        tell_support.using(after=label, when="dead").enqueue(order)
     return f"{order.quantity} x {order.product}, for {order.customer}"
 
 
 @task(queue_name=QUEUE)
-def print_label(order_id: int) -> str:
+def print_label(order: Order) -> str:
     """Ask the carrier for a label, and return its tracking number."""
     CARRIER.take()
-    return f"PARCEL-{order_id}"
+    return f"PARCEL-{order.pk}"
 
 
 @task(queue_name=QUEUE)
-def ship(order_id: int, tracking_number: str) -> str:
+def ship(order: Order, tracking_number: str) -> str:
     """Hand the parcel to the carrier."""
-    return f"order {order_id} is on its way as {tracking_number}"
+    return f"order {order.pk} is on its way as {tracking_number}"
 
 
 @task(queue_name=QUEUE)
-def tell_support(order_id: int) -> str:
+def tell_support(order: Order) -> str:
     """Report a label that could not be printed after all retries. If the label is printed, this task is canceled."""
-    return f"order {order_id} has no label"
+    return f"order {order.pk} has no label"
 
 
 @task(queue_name=QUEUE, takes_context=True)
@@ -112,8 +112,8 @@ def fulfill(context: Context, order: Order) -> str:
     try:
         context.receive("paid", timeout=timedelta(days=1))  # sent by the provider's webhook
         if charge.amount <= APPROVAL_LIMIT or context.receive("approved", returns=bool):
-            label = context.run("label", print_label.bind(order.pk))
-            return context.run("ship", ship.bind(order.pk, label))
+            label = context.run("label", print_label.bind(order))
+            return context.run("ship", ship.bind(order, label))
         reason = "The manager has rejected it."
     except (WaitTimeout, TaskFailed) as error:
         reason = str(error)
@@ -129,10 +129,10 @@ def report_sales(context: Context) -> dict[str, float]:
     that is placed before the slot and committed after it would be missed; docs/topics/schedules.md shows how to avoid
     that.
     """
-    placed = Order.objects.filter(placed_at__lt=context.slot)
+    placed = Order.objects.filter(placed_at__lt=context.slot or timezone.now())  # "Run a task" gives it no slot
     if context.previous_slot is not None:
         placed = placed.filter(placed_at__gte=context.previous_slot)
-    sums = placed.aggregate(total=Sum(F("quantity") * F("product__price"), default=0))
+    sums = placed.aggregate(total=Sum(F("quantity") * F("price"), default=0))
     return {"orders": placed.count(), "total": float(sums["total"])}
 
 
@@ -171,7 +171,8 @@ def import_product(name: str, price: str) -> None:
     try:
         product.clean_fields(exclude=["reordered"])
     except ValidationError as error:
-        raise Discard(f"This row is not valid: {error}") from error
+        problems = " ".join(f"{field}: {' '.join(texts)}" for field, texts in error.message_dict.items())
+        raise Discard(f"This row is not valid. {problems}") from error
     time.sleep(random.uniform(0.1, 0.4))  # a real shop would fetch the product's pictures here
     Product.objects.update_or_create(name=product.name, defaults={"price": product.price})
 

@@ -2,10 +2,11 @@
 
 import random
 
+from django import forms
 from django.contrib import messages
 from django.core.signing import BadSignature
 from django.http import HttpResponse, HttpResponseBadRequest, HttpResponseNotFound
-from django.shortcuts import get_object_or_404, redirect, render
+from django.shortcuts import redirect, render
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_http_methods, require_POST
 
@@ -13,51 +14,57 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.models import Task
 from example_project.shop import bank, catalog, orders, wholesale
 from example_project.shop.models import Order, Product
-from example_project.shop.tasks import fulfill, send_receipt
+from example_project.shop.tasks import APPROVAL_LIMIT, send_receipt
 
 SHOWN = 15
 #: The number of pieces in a wholesale order.
 PALLET = 100
+#: What each result of `send()` means for a payment.
+CONFIRMATIONS = {
+    "sent": "The payment is confirmed, and the order's task continues.",
+    "duplicate": "This payment was already confirmed, so nothing has changed.",
+    "late": "The payment came too late. The order is refunded.",
+    "finished": "The order's task has already ended.",
+}
+
+
+class OrderForm(forms.Form):
+    product = forms.ModelChoiceField(Product.objects.order_by("name"), empty_label=None)
+    declined = forms.BooleanField(required=False)
 
 
 @require_http_methods(["GET", "POST"])
 def front(request):
     """The newest orders with the state of their receipts; a POST places one."""
-    if request.method == "POST":
-        _order(request)
+    form = OrderForm(request.POST if request.method == "POST" else None)
+    if form.is_valid():
+        _order(request, form.cleaned_data["product"], card_works=not form.cleaned_data["declined"])
         return redirect("front")
+    pallets = [(order, result, bank.paid_event(order.pk)) for order, result in wholesale.newest(SHOWN)]
+    context = {"form": form, "rows": _orders_with_receipts(), "wholesale": pallets, "pallet": PALLET}
+    return render(request, "shop/front.html", context | {"approval_limit": APPROVAL_LIMIT})
+
+
+def _orders_with_receipts():
+    """The newest orders, each with the task that sends its receipt. A payload has the primary key of an instance."""
     newest = list(Order.objects.select_related("product").order_by("-id")[:SHOWN])
     receipts = Task.objects.filter(
-        function=send_receipt.module_path, payload__kwargs__order_id__in=[order.pk for order in newest]
+        function=send_receipt.module_path, payload__kwargs__order__in=[order.pk for order in newest]
     )
-    by_order = {task.payload["kwargs"]["order_id"]: task for task in receipts}
-    rows = [(order, by_order.get(order.pk)) for order in newest]
-    context = {"rows": rows, "wholesale": _wholesale_rows(), "products": Product.objects.order_by("name")}
-    return render(request, "shop/front.html", context | {"pallet": PALLET})
+    by_order = {task.payload["kwargs"]["order"]: task for task in receipts.order_by("id")}
+    return [(order, by_order.get(order.pk)) for order in newest]
 
 
-def _wholesale_rows():
-    """The newest wholesale orders, each with its task and the event that would confirm its payment."""
-    ids = Task.objects.filter(function=fulfill.module_path).order_by("-id").values_list("id", flat=True)[:SHOWN]
-    results = [fulfill.get_result(str(id_)) for id_ in ids]
-    placed = Order.objects.select_related("product").in_bulk([result.args[0].pk for result in results])
-    return [(placed[result.args[0].pk], result, bank.paid_event(result.args[0].pk)) for result in results]
-
-
-def _order(request):
-    product = get_object_or_404(Product, name=request.POST.get("product"))
-    if "wholesale" in request.POST:
-        order = wholesale.place(product, PALLET, "you@example.com")
-        messages.success(request, f"Thank you: {order}. A worker charges your card.")
-        return
+def _order(request, product, *, card_works):
     try:
-        order = orders.place(
-            product, random.randint(1, 4), "you@example.com", card_works="declined" not in request.POST
-        )
+        if "wholesale" in request.POST:
+            order = wholesale.place(product, PALLET, "you@example.com", card_works=card_works)
+            messages.success(request, f"Thank you: {order}. A worker charges your card.")
+        else:
+            order = orders.place(product, random.randint(1, 4), "you@example.com", card_works=card_works)
+            messages.success(request, f"Thank you: {order}. A worker sends the receipt.")
     except orders.PaymentDeclined:
         messages.error(request, "Payment declined: neither the order nor its tasks exist.")
-    else:
-        messages.success(request, f"Thank you: {order}. A worker sends the receipt.")
 
 
 @require_http_methods(["GET", "POST"])
@@ -85,3 +92,11 @@ def payment_webhook(request):
         return HttpResponseBadRequest("The event has no valid signature.")
     except TaskResultDoesNotExist:
         return HttpResponseNotFound("There is no such wholesale order.")
+
+
+@require_POST
+def play_provider(request):
+    """Call the webhook as the provider would, and tell the visitor what it has answered."""
+    answer = payment_webhook(request).text
+    messages.info(request, CONFIRMATIONS.get(answer, answer))
+    return redirect("front")

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from django_dhara import task
 from django_dhara.events import topics
 from django_dhara.models import Task
-from example_project.shop import tasks as shop
 from tests.support.api import BASE, a_secret
 from tests.support.polling import TIMEOUT
 
@@ -23,6 +23,11 @@ TEXT = "".join((DOCS / page).read_text(encoding="utf-8") for page in PAGES)
 #: Each example, and the answer below it, if there is one.
 EXAMPLES = re.findall(r"^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```)?", TEXT, flags=re.MULTILINE | re.DOTALL)
 MARK = "-- the next example --"
+
+
+@task
+def send_receipt(order_id: int) -> None:
+    """The pages use `shop.tasks`, which is this module here."""
 
 
 def agrees(told, answered):
@@ -39,9 +44,7 @@ def agrees(told, answered):
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_path, monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})  # the example of an event would leave tasks behind
-    # The page uses `shop.tasks`, which is `example_project.shop.tasks` here.
-    assert shop.send_receipt.module_path.endswith("shop.tasks.send_receipt")
-    script = f"\necho '{MARK}'\n".join(code for code, _ in EXAMPLES).replace("shop.tasks", "example_project.shop.tasks")
+    script = f"\necho '{MARK}'\n".join(code for code, _ in EXAMPLES).replace("shop.tasks", __name__)
     run = subprocess.run(
         ["bash", "-eu", "-o", "pipefail", "-c", script],
         cwd=tmp_path,
@@ -54,7 +57,7 @@ def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_pat
     outputs = run.stdout.split(MARK)
     for (code, told), output in zip(EXAMPLES, outputs, strict=True):
         if told:
-            expected = json.loads(told.replace("shop.tasks", "example_project.shop.tasks"))
+            expected = json.loads(told.replace("shop.tasks", __name__))
             assert agrees(expected, json.loads(output)), (code, output)
     assert set(Task.objects.values_list("state", flat=True)) == {"CANCELED"}
     assert json.loads((tmp_path / "queues.json").read_text()) == {"queues": []}

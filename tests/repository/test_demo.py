@@ -11,23 +11,25 @@ import tempfile
 import urllib.request
 from dataclasses import replace
 from datetime import timedelta
+from html import unescape
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 from urllib.parse import quote, urlencode
 
 import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
 from django.test import override_settings
 from django.utils import timezone
 
-from django_dhara import Discard, Snooze, revive
+from django_dhara import Discard, Snooze, cron, limits, revive, schedules
 from django_dhara.errors import TaskCanceled
-from django_dhara.models import Link, Step, Task, Worker
+from django_dhara.models import Link, Override, Queue, Schedule, Step, Task, Worker
 from django_dhara.testing import assert_not_published, assert_published, enqueued, fire, fire_all, run_all, steps_of
 from example_project.shop import bank, orders, tasks, wholesale
-from example_project.shop.demo import open_shop, report, stage
+from example_project.shop.demo import open_shop, play, report, stage
 from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.screen import Screen
 from example_project.shop.management.commands.dhara_demo import Command
@@ -39,6 +41,7 @@ from tests.support.rows import a_task
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest]
 
 ROOT = Path(__file__).resolve().parents[2]
+EXHIBITS = [tasks.call_supplier.module_path, tasks.send_newsletter.module_path]
 
 
 # The shop
@@ -53,15 +56,21 @@ def tea(db):
 
 def test_an_order_is_saved_with_the_tasks_of_its_subscribers(tea):
     order = orders.place(tea, 1, "a@example.com")
-    assert_published("order.placed", order_id=order.pk, times=1)
+    assert_published("order.placed", order=order, times=1)
     tasks = Task.objects.filter(function__in=stage.FUNCTIONS)
     assert sorted(tasks.values_list("function", flat=True)) == sorted(stage.FUNCTIONS)
 
 
 @pytest.mark.parametrize(
     ("content", "words"),
-    [(b"\xff", "encoding UTF-8"), (b"a,b\n1,2", "must name the columns"), (b"x" * 1_000_001, "larger")],
-    ids=["encoding", "columns", "size"],
+    [
+        (b"\xff", "encoding UTF-8"),
+        (b"a,b\n1,2", "must name the columns"),
+        (b"x" * 1_000_001, "larger"),
+        (b"name,price\n", "no products"),
+        (b"name,price\nTea,4,90", "too many commas"),
+    ],
+    ids=["encoding", "columns", "size", "empty", "decimal comma"],
 )
 def test_an_import_of_a_bad_file_is_refused(db, client, content, words):
     assert words in client.post("/import/", {"file": SimpleUploadedFile("a.csv", content)}).text
@@ -71,6 +80,56 @@ def test_an_import_of_a_bad_file_is_refused(db, client, content, words):
 def test_the_example_file_starts_an_import_whose_progress_is_shown(db, client):
     file = SimpleUploadedFile("a.csv", client.get("/import/example.csv").content)
     assert "0 of 200" in client.post("/import/", {"file": file}, follow=True).text
+
+
+def import_prices(client, rows):
+    client.post("/import/", {"file": SimpleUploadedFile("a.csv", f"name,price\n{rows}".encode())})
+    run_all(raise_errors=False)
+
+
+def test_an_import_skips_the_rows_that_are_not_valid(tea, client):
+    import_prices(client, f"Tea,-5\n{'x' * 101},1\nSample,0,")
+    assert dict(Product.objects.values_list("name", "price")) == {"Tea": 4, "Sample": 0}
+    assert "3 of 3, 2 failed" in client.get("/import/").text
+
+
+def test_an_order_keeps_its_price_after_an_import(tea, admin_client):
+    cheap, expensive = place_wholesale(tea, 40)[0], place_wholesale(tea, 1004)[0]
+    import_prices(admin_client, "Tea,1")
+    assert [order.total for order in Order.objects.order_by("id")] == [40, 1004]
+    assert f"Order {expensive.pk} is approved" in answer(admin_client, "approve", expensive)
+    assert f"Order {cheap.pk} needs no approval" in answer(admin_client, "approve", cheap)
+    sales = tasks.report_sales.enqueue()  # without a slot, as from "Run a task"
+    Order.objects.update(placed_at=timezone.now() - timedelta(hours=1))
+    run_all()
+    assert sales.wait() == {"orders": 2, "total": 1044}
+
+
+def test_the_orders_of_an_older_database_get_a_price(tea):
+    def migrate(name):
+        with connection.cursor() as cursor:
+            cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        MigrationExecutor(connection).migrate([("shop", name)])
+
+    order = orders.place(tea, 2, "a@example.com")
+    migrate("0001_initial")
+    migrate("0002_order_price")
+    order.refresh_from_db()
+    assert order.total == 8
+
+
+@pytest.mark.parametrize(("quantity", "count"), [(1, 3), (orders.LARGE, 6)])
+def test_the_admin_links_an_order_to_all_of_its_tasks(tea, admin_client, quantity, count):
+    orders.place(tea, quantity, "a@example.com")
+    run_all()
+    [link] = re.findall(r'href="([^"]+)"[^>]*>Show tasks', admin_client.get("/admin/shop/order/").text)
+    assert len(admin_client.get(unescape(link)).context["cl"].result_list) == count
+
+
+def test_a_product_can_be_ordered_whatever_its_name(db, client):
+    product = Product.objects.create(name="Earl  Grey", price=4)  # a browser collapses the spaces of an option's text
+    assert f'<option value="{product.pk}"' in client.get("/").text
+    assert "Select a valid choice" in client.post("/", {"product": product.pk + 1}).text
 
 
 def test_only_a_large_order_is_reordered(tea):
@@ -90,7 +149,7 @@ def test_a_large_order_is_shipped_with_its_label(tea):
     run_all(queues=[tasks.QUEUE])
     assert shipping() == ["COMPLETED", "COMPLETED", "CANCELED"]
     assert enqueued(tasks.ship)[0].return_value == f"order {large} is on its way as PARCEL-{large}"
-    assert report.read(rolled_back=0, killed=None).shipped == 1
+    assert report.read(rolled_back=0, comeback=None).shipped == 1
     stage._clear()
     assert not Link.objects.exists()
 
@@ -130,16 +189,17 @@ def test_a_receipt_task_that_runs_twice_writes_one_receipt(tea):
     class Second:
         attempt = 2
 
+    order = orders.place(tea, 1, "a@example.com")
     for _ in range(2):
-        tasks.send_receipt.func(Second, 7)
-    assert Receipt.objects.filter(order_id=7).count() == 1
+        tasks.send_receipt.func(Second, order)
+    assert Receipt.objects.filter(order=order).count() == 1
 
 
 def test_the_shops_page_places_orders_and_shows_their_receipts(tea, client):
-    page = client.post("/", {"product": "Tea"}, follow=True).content.decode()
+    page = client.post("/", {"product": tea.pk}, follow=True).content.decode()
     assert "Thank you" in page
     assert str(Task.objects.get(function__endswith="send_receipt").pk) in page
-    page = client.post("/", {"product": "Tea", "declined": "on"}, follow=True).content.decode()
+    page = client.post("/", {"product": tea.pk, "declined": "on"}, follow=True).content.decode()
     assert "Payment declined" in page
     assert Order.objects.count() == 1
 
@@ -215,9 +275,41 @@ def test_an_order_that_cannot_be_shipped_is_refunded_once(tea, monkeypatch):
 
 
 def test_the_page_takes_wholesale_orders_and_plays_the_provider(tea, client):
-    page = client.post("/", {"product": "Tea", "wholesale": ""}, follow=True).content.decode()
-    [event] = re.findall(r'name="event" value="(.*?)"', page)
-    assert bank.read_event(event) == Order.objects.get(quantity=100).pk
+    page = client.post("/", {"product": tea.pk, "wholesale": ""}, follow=True).content.decode()
+    [(url, event)] = re.findall(r'action="(.*?)".*name="event" value="(.*?)"', page)
+    for words in ("The payment is confirmed", "already confirmed"):
+        response = client.post(url, {"event": event}, follow=True)
+        assert response.redirect_chain == [("/", 302)]
+        assert words in response.text
+    run_all()
+    assert "is on its way" in client.get("/").text
+
+
+def test_a_declined_card_leaves_no_wholesale_order(tea, client):
+    page = client.post("/", {"product": tea.pk, "wholesale": "", "declined": "on"}, follow=True).text
+    assert "Payment declined" in page
+    assert (Order.objects.count(), Task.objects.count()) == (0, 0)
+
+
+@pytest.mark.parametrize("key", [None, "by hand", "order-x", "order-404", "order-" + "9" * 30])
+def test_the_front_page_survives_tasks_that_it_has_not_started(tea, client, key):
+    order, result = place_wholesale(tea, 40)
+    (tasks.fulfill.using(idempotency_key=key) if key else tasks.fulfill).enqueue(order=order)
+    a_task(function=tasks.send_receipt.module_path, payload={"args": [order.pk], "kwargs": {}})
+    assert [(row[0], row[1].id) for row in client.get("/").context["wholesale"]] == [(order, result.id)]
+
+
+def test_the_link_to_approve_lists_only_wholesale_orders(tea, admin_client):
+    placed = [place_wholesale(tea, total)[0] for total in (1004, 2000)]
+    orders.place(tea, 1, "a@example.com")
+    [link] = re.findall(r'href="([^"]+)">approve it', admin_client.get("/").text)
+    assert list(admin_client.get(link).context["cl"].result_list) == placed[::-1]
+
+
+def test_a_refunded_order_is_not_called_decided(tea, admin_client):
+    order, _ = place_wholesale(tea, 1004)
+    run_all(at=timedelta(days=2))
+    assert f"Order {order.pk} is closed" in answer(admin_client, "approve", order)
 
 
 def test_the_demo_has_orders_that_wait(tea):
@@ -236,19 +328,42 @@ def test_the_demo_has_orders_that_wait(tea):
 def test_a_report_counts_what_it_finds_wrong(tea):
     unserved, doubled = [orders.place(tea, orders.LARGE, "a@example.com") for _ in range(2)]
     Receipt.objects.bulk_create(Receipt(order_id=id_) for id_ in (doubled.pk, doubled.pk, unserved.pk + 1000))
-    found = report.read(rolled_back=0, killed=None)
+    found = report.read(rolled_back=0, comeback=None)
     assert (found.duplicates, found.strangers, found.unserved, found.pieces_off) == (1, 1, 1, 2 * orders.LARGE)
     assert found.wrong() == (
-        "duplicate receipts: 1, receipts without an order: 1, orders without a receipt: 1, "
+        "duplicate receipts: 1, work without an order: 1, orders without a receipt: 1, "
         "pieces reordered twice or never: 6"
     )
+
+
+def test_a_report_counts_the_tasks_of_an_order_that_does_not_exist(tea):
+    orders.place(tea, 1, "a@example.com").delete()
+    assert report.read(rolled_back=0, comeback=None).strangers == len(stage.FUNCTIONS)
+
+
+def test_the_play_and_the_report_give_one_time_for_a_recovery(tea, monkeypatch):
+    """A task that starts once more, for example after waiting for a rate, then has a later time in its row."""
+    monkeypatch.setattr(report, "comeback", Mock(side_effect=[FINE.comeback, FINE.comeback._replace(last=9.0)]))
+    monkeypatch.setattr(play, "wait_for_workers", Mock())
+    monkeypatch.setattr(play, "run_report", Mock())
+
+    def run(self):
+        self.killed = Mock()
+        self._look()
+        self._look()
+
+    monkeypatch.setattr(play.Play, "run", run)
+    command = Command(stdout=io.StringIO(), no_color=True)
+    command._play(Screen(command.stdout, command.style), MagicMock(), 20)
+    said = command.stdout._out.getvalue()
+    assert re.findall(r"(?:again elsewhere|again after) +(.*?) s ", said) == ["3.0", "3.0"]
 
 
 def test_a_report_has_what_the_nightly_report_returned(tea):
     orders.place(tea, 3, "a@example.com")
     fire(tasks.report_sales)
     run_all(queues=[tasks.QUEUE], raise_errors=False)
-    found = report.read(rolled_back=0, killed=None)
+    found = report.read(rolled_back=0, comeback=None)
     assert (found.orders, found.events, found.sales) == (1, 1, {"orders": 1, "total": 12.0})
 
 
@@ -304,6 +419,25 @@ def test_only_rows_of_the_demo_are_cleared(tea):
     assert_not_published("order.placed")
 
 
+def test_whatever_a_visitor_has_started_or_paused_is_cleared(tea, admin_client):
+    import_prices(admin_client, "Tea,-5")
+    [action] = re.findall(r'value="([^"]+)">Order more', admin_client.get("/admin/shop/product/").text)
+    admin_client.post("/admin/shop/product/", {"action": action, "_selected_action": [tea.pk, coffee().pk]})
+    assert len(enqueued(tasks.reorder)) == 2
+    schedules.set("weekly", cron("0 9 * * 1"), tasks.send_newsletter.bind(3))
+    for paused in (tasks.pack, tasks.CARRIER):
+        limits.pause(paused)
+    for name in (tasks.QUEUE, "theirs"):
+        Queue.objects.create(backend="default", name=name, paused_at=timezone.now())
+    stage._clear()
+    assert [model for model in (Task, Link, Schedule, Override) if model.objects.exists()] == []
+    assert Queue.objects.get().name == "theirs"
+
+
+def coffee():
+    return Product.objects.create(name="Coffee", price=9)
+
+
 def test_a_demo_refuses_to_disturb_another(db):
     worker = Worker.objects.create(
         backend="default", name="demo-1", host="h", pid=1, version="0", queues=["shop"], concurrency=1, lease_seconds=3
@@ -339,7 +473,7 @@ def test_the_login_is_made_once_and_only_with_debug(db, django_user_model):
 def test_there_is_a_task_for_each_button_of_the_admin(db, monkeypatch):
     monkeypatch.setattr(tasks.time, "sleep", lambda seconds: None)
     monkeypatch.setattr(open_shop, "READERS", 3)
-    call, newsletter = stage.EXHIBITS
+    call, newsletter = EXHIBITS
     waiting = [(newsletter, "CANCELED"), (newsletter, "PENDING")]
     open_shop.exhibit()
     assert exhibited() == sorted([(call, "PENDING"), (newsletter, "PENDING"), *waiting])
@@ -353,7 +487,7 @@ def test_there_is_a_task_for_each_button_of_the_admin(db, monkeypatch):
 
 
 def exhibited():
-    return sorted(Task.objects.filter(function__in=stage.EXHIBITS).values_list("function", "state"))
+    return sorted(Task.objects.filter(function__in=EXHIBITS).values_list("function", "state"))
 
 
 def test_the_newsletter_honors_cancel_and_stop_requests(db):
@@ -372,7 +506,24 @@ def test_a_port_that_is_taken_is_left_alone(monkeypatch):
         monkeypatch.setattr(open_shop, "FIRST_PORT", taken.getsockname()[1])
         monkeypatch.setattr(open_shop, "LAST_PORT", taken.getsockname()[1])
         with pytest.raises(CommandError, match="no port"):
-            open_shop.free_port()
+            open_shop.start_site(crew=None)
+
+
+def test_the_site_moves_on_if_its_port_is_taken_while_it_starts(transactional_db, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", database_url())
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "example_project.settings")
+    monkeypatch.setenv("DEBUG", "false")
+    with socket.create_server((open_shop.HOST, 0)) as taken, Crew() as crew:
+        first, is_free = taken.getsockname()[1], open_shop.is_free
+        monkeypatch.setattr(open_shop, "FIRST_PORT", first)
+        monkeypatch.setattr(open_shop, "LAST_PORT", 65535)
+        monkeypatch.setattr(open_shop, "is_free", lambda port: port == first or is_free(port))
+        port = open_shop.start_site(crew)
+        assert port > first
+        with urllib.request.urlopen(
+            f"http://{open_shop.HOST}:{port}/static/dhara/progress.css", timeout=TIMEOUT
+        ) as css:
+            assert css.status == 200
 
 
 # The whole demo.

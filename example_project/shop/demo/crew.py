@@ -115,9 +115,12 @@ class Crew:
                 process.wait()
         self.members.clear()
 
+    def output(self, name: str) -> str:
+        return self._log(name).read_text(errors="replace")
+
     def _log(self, name: str) -> Path:
         return Path(self._logs.name) / f"{name}.log"
 
     def _last_lines(self, name: str, count: int = 3) -> str:
-        lines = [line.strip() for line in self._log(name).read_text(errors="replace").splitlines() if line.strip()]
+        lines = [line.strip() for line in self.output(name).splitlines() if line.strip()]
         return " / ".join(lines[-count:]) or "nothing"

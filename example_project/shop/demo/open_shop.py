@@ -30,11 +30,9 @@ def serve(screen: Screen, crew: Crew) -> None:
     Raises:
         CommandError: the site or the worker ended.
     """
-    login, port, worker = make_login(), free_port(), f"{NAME}worker"
-    crew.start("site", "runserver", f"{HOST}:{port}", "--noreload")
+    login, port, worker = make_login(), start_site(crew), f"{NAME}worker"
     play.start_worker(crew, worker)
     play.wait_for_workers(crew, worker)
-    crew.wait_until(lambda: answers(port))
     exhibit()
     exhibit_wholesale()
     screen.say()
@@ -78,22 +76,30 @@ def make_login() -> str:
     return f"login: {USER}, password: {PASSWORD}"
 
 
-def free_port() -> int:
-    """The first free port from 8000 up."""
-    for port in range(FIRST_PORT, LAST_PORT + 1):
-        with socket.socket() as trial:
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                trial.bind((HOST, port))
-            except OSError:
-                continue
+def start_site(crew: Crew) -> int:
+    """Start the site on the first free port from 8000 up, and return that port.
+
+    Raises:
+        CommandError: no port is free, or the site has failed for another reason.
+    """
+    for port in filter(is_free, range(FIRST_PORT, LAST_PORT + 1)):
+        address = f"{HOST}:{port}"
+        crew.start("site", "runserver", address, "--noreload", "--insecure")  # serves static files without DEBUG, too
+        try:
+            crew.wait_until(lambda url=f"http://{address}/": url in crew.output("site"))
+        except CommandError as error:
+            # Another program can take the port while the site is starting.
+            if "port is already in use" not in str(error):
+                raise
+            crew.kill("site")
+        else:
             return port
     raise CommandError(f"no port from {FIRST_PORT} to {LAST_PORT} is free.")
 
 
-def answers(port: int) -> bool:
+def is_free(port: int) -> bool:
     try:
-        socket.create_connection((HOST, port), timeout=1).close()
+        socket.create_server((HOST, port)).close()
     except OSError:
         return False
     return True

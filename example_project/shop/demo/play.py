@@ -14,7 +14,7 @@ from django_dhara.states import FINAL, State
 from example_project.shop import orders, tasks
 from example_project.shop.demo import report
 from example_project.shop.demo.crew import Crew
-from example_project.shop.demo.report import Killed
+from example_project.shop.demo.report import Comeback, Killed
 from example_project.shop.demo.screen import Screen
 from example_project.shop.demo.stage import FUNCTIONS, NAME, REPORT, SHIPPING
 from example_project.shop.models import Product
@@ -69,7 +69,7 @@ class Play:
         self._products = list(Product.objects.all())
         self._placed = self.rolled_back = 0
         self.killed: Killed | None = None
-        self._is_back = False
+        self.comeback: Comeback | None = None
         self._states: Counter[str] = Counter()
         self._changed_at = time.monotonic()
 
@@ -150,6 +150,10 @@ class Play:
     def _unfinished(self) -> int:
         return sum(count for state, count in self._states.items() if state not in FINAL)
 
+    @property
+    def _is_back(self) -> bool:
+        return self.comeback is not None and self.comeback.back == self.comeback.tasks
+
     def _look(self) -> None:
         mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING])
         counted = mine.values_list("state").annotate(count=Count("id")).order_by()
@@ -161,9 +165,8 @@ class Play:
         self._draw()
 
     def _look_for_comeback(self, killed: Killed) -> None:
-        found = report.comeback(killed)
-        if found.back == found.tasks:
-            self._is_back = True
+        self.comeback = found = report.comeback(killed)
+        if self._is_back:
             self._screen.event(
                 self._screen.style.SUCCESS("its tasks are back")
                 + f": started again elsewhere {found.span} after the kill"

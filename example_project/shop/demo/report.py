@@ -60,7 +60,7 @@ class Report:
     def zeros(self) -> dict[str, int]:
         return {
             "duplicate receipts": self.duplicates,
-            "receipts without an order": self.strangers,
+            "work without an order": self.strangers,
             "orders without a receipt": self.unserved,
             "pieces reordered twice or never": self.pieces_off,
         }
@@ -70,8 +70,12 @@ class Report:
         return ", ".join(f"{name}: {count}" for name, count in self.zeros.items() if count)
 
 
-def read(rolled_back: int, killed: "Killed | None") -> Report:
-    """Build the report from the database."""
+def read(rolled_back: int, comeback: Comeback | None) -> Report:
+    """Build the report from the database.
+
+    Args:
+        comeback: what was measured during the play. The rows have only a task's latest start, which may be later now.
+    """
     counts = dict(zip(_COUNTED, _row(_COUNTS, {"functions": FUNCTIONS, "large": LARGE}), strict=True))
     return Report(
         rolled_back=rolled_back,
@@ -82,7 +86,7 @@ def read(rolled_back: int, killed: "Killed | None") -> Report:
         ),
         per_worker=dict(_rows(_PER_WORKER, _F)),
         latency=_latency(),
-        comeback=killed and comeback(killed),
+        comeback=comeback,
         **counts,
     )
 
@@ -97,7 +101,9 @@ SELECT (SELECT count(*) FROM shop_order),
        (SELECT count(*) FROM attempt WHERE ended <> 'LOST'),
        (SELECT count(*) FROM attempt WHERE ended = 'LOST'),
        (SELECT count(*) - count(DISTINCT order_id) FROM shop_receipt),
-       (SELECT count(*) FROM shop_receipt WHERE order_id NOT IN (SELECT id FROM shop_order)),
+       (SELECT count(*) FROM shop_receipt WHERE order_id NOT IN (SELECT id FROM shop_order))
+           + (SELECT count(*) FROM dhara_task WHERE function = ANY(%(functions)s)
+              AND (payload->'kwargs'->>'order')::bigint NOT IN (SELECT id FROM shop_order)),
        (SELECT count(*) FROM shop_order WHERE id NOT IN (SELECT order_id FROM shop_receipt)),
        (SELECT coalesce(sum(abs(product.reordered - coalesce(wanted.pieces, 0))), 0)::int FROM shop_product AS product
         LEFT JOIN (SELECT product_id, sum(quantity) AS pieces FROM shop_order WHERE quantity >= %(large)s
@@ -147,7 +153,7 @@ WITH again AS (
 SELECT count(at), extract(epoch FROM min(at) - %(killed)s)::float8, extract(epoch FROM max(at) - %(killed)s)::float8,
        count(*) FILTER (WHERE function = %(receipt)s AND EXISTS (
            SELECT FROM shop_receipt
-           WHERE order_id = (payload->'kwargs'->>'order_id')::bigint AND sent_at <= %(killed)s))
+           WHERE order_id = (payload->'kwargs'->>'order')::bigint AND sent_at <= %(killed)s))
 FROM again
 """
 

@@ -1,30 +1,33 @@
-"""Prepares the database for the demo: connects, migrates, and deletes the data of any earlier demo.
+"""Prepares the database for the demo: connects, migrates, and deletes the orders and tasks of any earlier demo.
 
 `DATABASE_URL` may name a database that holds other data too. Only these rows are deleted: those in the shop's own
-tables, the shop's tasks with their attempts, links, steps, events and schedule, and the demo's stopped or dead
-workers.
+tables, the shop's tasks with their attempts, links, steps, logs, events, schedules and pauses, and the demo's stopped
+or dead workers. The admin's statistics and history are kept.
 """
 
 import time
 from datetime import datetime, timedelta
+from uuid import UUID
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection
+from django.db.models import Q
 from django.db.models.functions import Now
 
 from django_dhara import schedules
-from django_dhara.models import Attempt, Event, Link, RunLog, Step, Task, Worker
+from django_dhara.models import Attempt, Event, Link, Override, Queue, RunLog, Schedule, Step, Task, Worker
+from django_dhara.progress.tasks import close_batch
 from example_project.shop import tasks
 from example_project.shop.demo.screen import first_line
 from example_project.shop.models import Order, Product, Receipt
 
-#: The demo's task functions, which the report counts, and the sample tasks that `--serve` adds.
+#: The demo's task functions, which the report counts.
 FUNCTIONS = [tasks.send_receipt.module_path, tasks.restock.module_path, tasks.pack.module_path]
 SHIPPING = [tasks.print_label.module_path, tasks.ship.module_path, tasks.tell_support.module_path]
 REPORT = tasks.report_sales.module_path
-WHOLESALE = tasks.fulfill.module_path
-EXHIBITS = [tasks.call_supplier.module_path, tasks.send_newsletter.module_path]
+#: The path of each of the shop's functions starts with this.
+PREFIX = f"{tasks.__name__}."
 #: The prefix of the names of the demo's workers.
 NAME = "demo-"
 #: A demo worker counts as dead after this long without a heartbeat. It normally sends one every second.
@@ -81,14 +84,27 @@ def _last_words() -> dict[int, datetime]:
 
 
 def _clear() -> None:
-    mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING, *EXHIBITS, WHOLESALE, REPORT])
+    mine = Task.objects.filter(id__in=_task_ids())
     Attempt.objects.filter(task_id__in=mine.values("id")).delete()
     Link.objects.filter(owner_id__in=mine.values("id")).delete()
     Step.objects.filter(task_id__in=mine.values("id")).delete()
     RunLog.objects.filter(task_id__in=mine.values("id")).delete()
     mine.delete()
     Event.objects.filter(tasks__has_key=FUNCTIONS[0]).delete()
-    schedules.remove(REPORT)
+    for name in Schedule.objects.filter(function__startswith=PREFIX).values_list("name", flat=True):
+        schedules.remove(name)
+    # A pause that a visitor has left behind would stall the next demo.
+    Queue.objects.filter(name=tasks.QUEUE).delete()
+    Override.objects.filter(Q(name__startswith=PREFIX) | Q(name=tasks.CARRIER.name)).delete()
     Worker.objects.filter(name__startswith=NAME, queues=[tasks.QUEUE]).delete()
     for model in (Receipt, Order, Product):
         model.objects.all().delete()
+
+
+def _task_ids() -> list[UUID]:
+    """The shop's tasks, and the tasks that close their batches, which an action in the admin adds."""
+    ids = Task.objects.filter(function__startswith=PREFIX).values_list("id", flat=True)
+    sets = Link.objects.filter(upstream_id__in=ids).values("owner_id")
+    owners = Link.objects.filter(Q(upstream_id__in=ids) | Q(upstream_id__in=sets)).values("owner_id")
+    closing = Task.objects.filter(function=close_batch.module_path, id__in=owners).values_list("id", flat=True)
+    return [*ids, *closing]

@@ -55,7 +55,7 @@ class Command(BaseCommand):
             screen.say()
         screen.event(f"{stage.reach()} answers")
         stage.prepare()
-        screen.event("all migrations are applied, nothing of an earlier demo is left")
+        screen.event("all migrations are applied, and any earlier demo's orders and tasks are deleted")
         with Crew() as crew:
             if orders:
                 self._play(screen, crew, orders)
@@ -72,7 +72,7 @@ class Command(BaseCommand):
         performance.run()
         play.run_report(crew)
         crew.stop()
-        self._tell(screen, report.read(performance.rolled_back, performance.killed))
+        self._tell(screen, report.read(performance.rolled_back, performance.comeback))
 
     def _tell(self, screen: Screen, found: report.Report) -> None:
         screen.say()
