@@ -14,6 +14,7 @@
       spec,
       dom_id: "#swagger-ui",
       deepLinking: true,
+      defaultModelsExpandDepth: 0, // drawing all schemas at once is slow
       validatorUrl: null,
       persistAuthorization: false,
       showMutatedRequest: false, // keeps the CSRF token out of the commands to copy

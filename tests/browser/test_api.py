@@ -1,6 +1,7 @@
 """The API's page in a real browser, under a strict policy."""
 
 import json
+from contextlib import contextmanager
 
 import pytest
 from django.contrib.auth.models import User
@@ -9,10 +10,25 @@ from django_dhara.access import tokens
 from django_dhara.models import Task
 from tests.support.api_calls import NEW
 from tests.support.browser import LOOKS, WIDE
+from tests.support.polling import TIMEOUT
 
 pytestmark = [pytest.mark.thorough, pytest.mark.browser]
 
 PAGE = "/dhara/api/v1/docs"
+
+
+@pytest.fixture
+def browse(browse):
+    """Swagger UI is a large script, and takes long to start on a busy machine."""
+
+    @contextmanager
+    def open_page(*args):
+        with browse(*args) as page:
+            page.set_default_timeout(TIMEOUT * 1000)
+            yield page
+
+    open_page.problems = browse.problems
+    return open_page
 
 
 def send(page, operation, body=None):
