@@ -9,7 +9,7 @@ from dataclasses import fields
 from typing import Any, NamedTuple
 
 from django.core.exceptions import ValidationError
-from django.db import router
+from django.db import connections, router
 from django.db.models import Model
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
@@ -39,6 +39,11 @@ def check_rows(value: Any, chooser: Chooser | None = None, stored: StoredCall | 
     kept = _keys_by_model(_shown_arguments(stored) if stored else None)
     for model, keys in entered.items():
         meta, kept_keys = model._meta, {*kept[model]}  # noqa: SLF001 - a documented API
+        if not has_table(model):
+            if {*keys} <= kept_keys:
+                continue
+            message = _("Each tenant has its own %s. Use the tenant's admin to choose one.")
+            raise ValidationError(message % meta.verbose_name_plural)
         for chunk in chunks(keys, BATCH):
             rows = meta.base_manager.using(router.db_for_write(model)).filter(pk__in=chunk)
             found = set(rows.values_list("pk", flat=True))
@@ -47,6 +52,16 @@ def check_rows(value: Any, chooser: Chooser | None = None, stored: StoredCall | 
             if missing := [key for key in chunk if key not in found]:
                 message = _("There is no %(model)s with the id %(id)s.")
                 raise ValidationError(message % {"model": meta.verbose_name, "id": missing[0]})
+
+
+def has_table(model: type[Model]) -> bool:
+    """Return False if the model belongs to the tenants of django-tenants, and none of them is active."""
+    connection = connections[router.db_for_write(model)]
+    if not hasattr(connection, "schema_name"):
+        return True
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT to_regclass(%s)", [connection.ops.quote_name(model._meta.db_table)])  # noqa: SLF001
+        return cursor.fetchone()[0] is not None
 
 
 def _shown_arguments(stored: StoredCall) -> list[Any]:

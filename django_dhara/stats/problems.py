@@ -159,7 +159,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
     fields: dict[str, Any] = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
         if queue.in_line and not queue.ready:
-            message = _("Queue %(queue)s is paused, and tasks with limits are waiting.") % names
+            message = _("Queue %(queue)s is paused, and tasks with limits are held.") % names
             return replace(catalog.PAUSED.item(message, queue.paused_at, **fields), number=queue.in_line)
         if not queue.ready:
             message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
@@ -434,7 +434,10 @@ def _check_overdue_leases(facts: Facts) -> Iterator[AttentionItem]:
 
 def _check_copy(facts: Facts) -> Iterator[AttentionItem]:
     if facts.is_copy:
-        message = _("This database is a restored copy. Workers run nothing until you run “manage.py dhara_adopt”.")
+        message = _(
+            "This database is a restored copy. Workers run nothing until you run “manage.py dhara_adopt” or, if this "
+            "is the same site with a new SECRET_KEY, add the old one to SECRET_KEY_FALLBACKS."
+        )
         yield catalog.COPY.item(message, None)
 
 

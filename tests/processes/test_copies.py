@@ -131,7 +131,8 @@ def test_the_doctor_the_overview_and_the_command_explain_a_copy(transactional_db
         page = client.get("/admin/dhara/", follow=True).text
         items = stats.overview("default", None, stats.RANGES["1h"]).attention
         findings = [finding.what for finding in examine(get_valid_backends()) if finding.id == "dhara.D127"]
-        return sum("is a restored copy" in text for text in [page, *findings, *(item.sentence for item in items)])
+        texts = [page, *findings, *(item.sentence for item in items)]
+        return sum("is a restored copy" in text and "SECRET_KEY_FALLBACKS" in text for text in texts)
 
     schedules.set("nightly", "0 3 * * *", count.bind("scheduled"))
     assert (serves("production"), explanations()) == (True, 0)

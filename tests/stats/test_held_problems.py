@@ -48,7 +48,7 @@ def test_held_tasks_are_reported_with_their_first_blocking_cause():
     Task.objects.update(run_at=ago(4000))
     assert list(told()) == ["line_behind"]
     pause("default")
-    assert told() == {"paused": "Queue default is paused, and tasks with limits are waiting."}
+    assert told() == {"paused": "Queue default is paused, and tasks with limits are held."}
 
 
 @pytest.mark.parametrize(("what", "name"), [(API, "api"), (call, call.module_path)])

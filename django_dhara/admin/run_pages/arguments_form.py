@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.access import redaction
-from django_dhara.access.chosen_rows import Chooser, check_rows
+from django_dhara.access.chosen_rows import Chooser, check_rows, has_table
 from django_dhara.access.stored_call import (
     OMITTED,
     InvalidEdit,
@@ -165,6 +165,7 @@ class ArgumentField(forms.CharField):
             return False
         is_unclear = text != text.strip() or text.startswith(('"', "[")) or self.input.means_none(text)
         rows = self.model._base_manager  # noqa: SLF001
+        is_unclear = is_unclear and has_table(self.model)
         return is_unclear and not UNSTORABLE_CHARACTERS.search(text) and rows.filter(pk=text).exists()
 
     def clean(self, value: Any) -> Any:

@@ -18,6 +18,7 @@ from django.utils.translation import ngettext
 
 from django_dhara.admin.text import colored_label, relative_time_html, visible
 from django_dhara.database.times import to_utc
+from django_dhara.humanize import format_period
 from django_dhara.schedules.define import load_recurrence
 from django_dhara.states import State
 from django_dhara.tasks.recurrence import Recurrence, get_time_zone
@@ -26,7 +27,6 @@ from django_dhara.tasks.recurrence import Recurrence, get_time_zone
 PREVIEW_RUNS = 5
 #: How overdue a schedule must be to count as late, and how many consecutive skipped runs count as a problem.
 LATE_AFTER, SKIPPED_SLOTS_THRESHOLD = timedelta(minutes=1), 3
-_UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
 
 def format_times(row: Any) -> SafeString:
@@ -44,12 +44,7 @@ def describe_interval(seconds: float) -> str:
     common_intervals = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
     if seconds in common_intervals:
         return common_intervals[int(seconds)]
-    parts, remainder = [], seconds
-    for unit, length in _UNITS:
-        count, remainder = (remainder, 0) if length == 1 else divmod(remainder, length)
-        if count:
-            parts.append(_(unit) % f"{count:g}")
-    return _("every %s") % " ".join(parts)
+    return _("every %s") % format_period(seconds)
 
 
 def describe_cron(line: str) -> str:
