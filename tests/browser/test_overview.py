@@ -78,7 +78,7 @@ def test_the_keyboard_reaches_ranges_attention_items_and_the_value_table(browse,
         page.focus(".dhara-attention a >> text=Tasks of these runs")
         page.keyboard.press("Enter")
         page.wait_for_selector(f".dhara-chips >> text={CHARGE}")
-        assert page.locator(".dhara-chips >> text=failed_after:").count() == 1
+        assert page.input_value("#searchbar").startswith("failed_after:")
 
 
 def test_hovering_over_a_chart_shows_its_values(browse, afternoon):
