@@ -398,7 +398,7 @@ class Change(WithWarnings):
     counts: dict[str, int] = Field(
         description="The number of tasks with each outcome. canceled, requested, retried, hastened: the task was "
         "changed. refused: its status did not allow the change. busy: another transaction had locked it. missing: it "
-        "had been deleted."
+        "had been deleted. doomed: it would have been canceled again at once."
     )
     spread: float = Field(0, description="In seconds.")
     more: bool = Field(description="True if the change has not finished and must be continued.")

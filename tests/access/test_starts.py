@@ -63,7 +63,7 @@ def add_schedule(word):
 WAYS = {
     "views.py": lambda word: submit(BY_HAND, f"{TASKS}run/?function=export", **{ARGS: word}),
     "views.py, edit": lambda word: submit(BY_HAND, f"{TASKS}{dead()}/edit/", **{ARGS: word}),
-    "correcting.py": lambda word: submit(BY_HAND, f"{TASKS}{dead()}/correct/", **{ARGS: word}),
+    "views.py, correct": lambda word: submit(BY_HAND, f"{TASKS}{dead()}/correct/", **{ARGS: word}),
     "schedule_form.py": add_schedule,
     "correct_task": lambda word: api(BY_HAND, "POST", f"/tasks/{dead()}/correct", arguments={"args": [word]}),
     "set_schedule": lambda word: api(

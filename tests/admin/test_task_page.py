@@ -276,6 +276,7 @@ def test_times_are_shown_in_the_current_time_zone(client, settings):
         ({"percent": 7, "step": "one"}, (7.0, "one")),
         ({"message": "so far"}, (None, "so far")),
         ("reading", (None, "reading")),
+        ({"done": 4, "of": 10, "failed": 2}, (40.0, "4 of 10, 2 failed")),
         ({"done": 4, "of": 0}, None),
         ({"done": 40, "of": 10}, (100.0, "40 of 10")),
         ({"done": True, "of": True}, None),

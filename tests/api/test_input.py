@@ -129,7 +129,7 @@ def test_ids_in_the_forms_of_the_admin_have_no_thousand_separator(db, settings):
     for page in ("", "1234/change/", "1234/edit/"):
         text = client.get(f"/admin/dhara/schedule/{page}").content.decode()
         assert ("1234" in text, re.search("1,234|5,678", text)) == (True, None)
-    for model, action in (("schedule", "run_now"), ("schedule", "remove"), ("token", "revoke")):
+    for model, action in (("schedule", "run"), ("schedule", "remove"), ("token", "revoke")):
         address = f"/admin/dhara/{model}/"
         question = client.post(address, {"action": action, "_selected_action": "1234"}).content.decode()
         selected = re.findall(r'name="_selected_action" value="([^"]*)"', question)

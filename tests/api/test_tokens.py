@@ -157,7 +157,7 @@ def test_the_admin_revokes():
     assert tokens.find(tokens.Secret(secret)) == row
     data["confirmed"] = "yes"
     assert "1 token revoked." in client.post(LIST, data, follow=True).content.decode()
-    assert "0 tokens revoked." in client.post(LIST, data, follow=True).content.decode()
+    assert "0 tokens revoked, 1 was already revoked." in client.post(LIST, data, follow=True).content.decode()
     assert tokens.find(tokens.Secret(secret)) is None
     assert LogEntry.objects.count() == 1
 

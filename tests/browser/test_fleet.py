@@ -130,7 +130,7 @@ def test_the_keyboard_alone_drains_selected_workers(browse, fleet, picture, acce
         page.focus("button.default")
         page.keyboard.press("Enter")
         said = page.locator(".messagelist").inner_text()
-        assert said == "5 workers asked to drain, 1 is already draining or no longer running."
+        assert said == "5 workers asked to drain, 1 is already draining."
     assert Command.objects.filter(verb="DRAIN").count() == LogEntry.objects.count() == 5
 
 

@@ -21,7 +21,7 @@ import pytest
 from django.contrib import admin
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
-from django.test import Client, override_settings
+from django.test import Client, RequestFactory, override_settings
 from django.urls import reverse
 from django.utils import timezone
 
@@ -240,14 +240,14 @@ def by_run_now(subject, given):
 def by_admin(subject, given):
     client = Client()
     client.force_login(User.objects.create_superuser(uuid4().hex))
-    data = {"action": "run_now", "confirmed": "1", "_selected_action": [a_schedule(subject).pk]}
+    data = {"action": "run", "confirmed": "1", "_selected_action": [a_schedule(subject).pk]}
     assert client.post(reverse("admin:dhara_schedule_changelist"), data).status_code == 302
 
 
 def by_action(subject, given):
     for name in ("first", "second"):
         User.objects.get_or_create(username=name)
-    request = SimpleNamespace(user=User.objects.first())
+    (request := RequestFactory().get("/")).user = User.objects.first()
     model_admin = SimpleNamespace(admin_site=admin.site, opts=User._meta, message_user=lambda *args: None)
     task_action(subject)(model_admin, request, User.objects.all())
     # The options expect one task for each call of an origin.

@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from django.core import mail
 from django.db import DataError, connections, transaction
 from django.http import HttpResponse
-from django.test import TestCase
+from django.test import RequestFactory, TestCase
 from django.urls import path
 
 import django_dhara as dhara
@@ -65,7 +65,8 @@ def action(_):
             raise OtherTransaction(message)
 
     model_admin = SimpleNamespace(admin_site=admin.site, opts=User._meta, message_user=show)
-    task_action(add)(model_admin, SimpleNamespace(user=User.objects.get()), User.objects.all())
+    (request := RequestFactory().post("/", {"csrfmiddlewaretoken": "x"})).user = User.objects.get()
+    task_action(add)(model_admin, request, User.objects.all())
 
 
 CALLS = {

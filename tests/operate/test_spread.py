@@ -215,7 +215,7 @@ def test_the_admin_shows_an_error_and_keeps_the_input(client, text, error):
     many("revive", 2)
     page = act(client, "retry", Task.objects.all(), argument=text).content.decode()
     assert error in page
-    assert f'id="id_argument" value="{text}"' in page
+    assert f'name="argument" value="{text}"' in page
     assert not Task.objects.exclude(state="DEAD").exists()
 
 

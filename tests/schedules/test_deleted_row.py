@@ -93,7 +93,7 @@ def test_the_admin_explains_it_and_deletes_it(key):
     page = client.get(f"{url}/change/").content.decode()
     assert ("Row deleted" in page, f"{url}/remove/" in page, "Next run:" in page) == (True, True, False)
     response = client.post(f"{url}/remove/", {"confirmed": "yes"}, follow=True)
-    assert (messages(response), schedules.remove("parcel")) == (["Schedule parcel was deleted."], False)
+    assert (messages(response), schedules.remove("parcel")) == (["1 schedule deleted."], False)
 
 
 def test_a_schedule_of_the_admin_can_be_given_another_row(key):

@@ -65,6 +65,7 @@ NOT_MEASURED = {
         run_schedule schedule search search_keyed served skip_sleep spread stacks stats_first_in_lines
         stats_limit_keys stats_line_depths stats_next_slots stats_slots step_marker
         still_linked tally_linked tally_members tally_task topics try_now undo_import unlink upstreams watch_client
+        affected_waiters repeated_parts running_lines same_pause
         ended_job job_dependents job_members job_needs mark_job old_schedules tally_late {verb}""",
     "runs when a process starts, stops or reconnects": """
         citus connection_limits define draining former_schedules is_full merge_schedules other_source owned pooler

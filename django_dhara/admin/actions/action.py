@@ -74,12 +74,12 @@ class Action:
         if not self.is_allowed():
             raise PermissionDenied
         try:
-            result = self._submit() if self.request.method == "POST" else None
-            return self._report(result) if result else self._render()
+            result = self.submit() if self.request.method == "POST" else None
+            return self.report(result) if result else self._render()
         except Refusal as refusal:
-            return self._report(refusal.result)
+            return self.report(refusal.result)
 
-    def _submit(self) -> Result | None:
+    def submit(self) -> Result | None:
         key = None if self.is_repeatable or not self.database else submissions.key_of(self.request)
         with submissions.claim(self.database, key, is_atomic=self.is_atomic) as claim:
             if not claim.is_first:
@@ -92,7 +92,7 @@ class Action:
                 claim.reply = {"message": conditional_escape(result.message), "url": result.url or self.back}
         return result
 
-    def _report(self, result: Result) -> HttpResponse:
+    def report(self, result: Result) -> HttpResponse:
         if result.page is not None:
             return result.page
         if result.message:

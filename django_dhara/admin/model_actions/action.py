@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.admin import audit
-from django_dhara.admin.actions.action import Action, Refusal, Result
+from django_dhara.admin.actions.action import Action, Result
 from django_dhara.admin.model_actions import page
 from django_dhara.admin.model_actions.selection import Enqueued, RowTask
 from django_dhara.admin.text import format_number
@@ -106,8 +106,13 @@ class EnqueueForRows(Action):
         # A shard refuses an enqueue while another database has an open transaction with writes.
         self.is_atomic = bool(self.database) and not shards.is_sharded(row_task.task.backend)
 
-    def is_allowed(self) -> bool:
-        return True
+    def respond(self) -> HttpResponse:
+        try:
+            with self.row_task.atomic():  # the submission's own transaction must not pass for the caller's
+                result: Any = self.submit()
+        except (DharaError, InvalidTask) as error:
+            result = Result(_("Nothing was enqueued: %s") % error)
+        return self.report(result)
 
     @cached_property
     def database(self) -> str:
@@ -117,13 +122,9 @@ class EnqueueForRows(Action):
         return str(min(aliases, key=lambda alias: connections[alias].in_atomic_block, default=""))
 
     def perform(self) -> Result:
-        try:
-            with self.row_task.atomic():
-                enqueued = self.row_task.enqueue(self.request, self.queryset)
-        except (DharaError, InvalidTask) as error:
-            raise Refusal(_("Nothing was enqueued: %s") % error) from None
+        enqueued = self.row_task.enqueue(self.request, self.queryset)
         if not enqueued.rows:
-            raise Refusal(_("Nothing was enqueued, because no rows are selected."))
+            return Result(_("Nothing was enqueued, because no rows are selected."))
         url = page.progress_page_url(self.model_admin, self.name, enqueued.result) if enqueued.result else ""
         link = format_html(' <a href="{}">{}</a>', url, _("Show progress")) if url else ""
         return Result(format_html("{}{}", _summary(enqueued), link), self._entries(enqueued.rows))

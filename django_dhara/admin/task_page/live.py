@@ -9,6 +9,7 @@ from django.db import transaction
 from django.db.models import TextField
 from django.db.models.functions import Cast, Left, Length, Now
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import Job, first_line, format_number, visible
@@ -41,8 +42,10 @@ class Gauge(NamedTuple):
 
 def parse_progress(text: str | None) -> Gauge | None:
     """Parse the JSON saved by `context.progress()`. Return None if it cannot be shown as a bar or a message."""
-    percent, done, total, message = parse_value(text)
+    percent, done, total, message, failed = parse_value(text)
     parts = [first_line(message)] if message else []
+    if failed:
+        parts.insert(0, ngettext("%(count)s failed", "%(count)s failed", failed) % {"count": format_number(failed)})
     if done is not None and total is not None:
         parts.insert(0, _("%(done)s of %(of)s") % {"done": format_number(done), "of": format_number(total)})
     return Gauge(percent, ", ".join(parts)) if parts or percent is not None else None
