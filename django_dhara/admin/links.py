@@ -17,9 +17,9 @@ from django_dhara.admin_urls import admin_url, backend_params, with_query
 __all__ = ["admin_url", "backend_params", "link_or_text", "remove_forbidden", "task_list_url", "with_query"]
 
 
-def task_list_url(site: str | None, alias: str, **filters: Any) -> str:
+def task_list_url(site: str, alias: str, **filters: Any) -> str:
     """Return the URL of a database's task list, or "" if the site does not have that list."""
-    return with_query(admin_url(site, "task_changelist"), filters | databases.query_params(alias)) if site else ""
+    return with_query(admin_url(site, "task_changelist"), filters | databases.query_params(alias))
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:

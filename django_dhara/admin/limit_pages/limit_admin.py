@@ -72,7 +72,7 @@ class LimitAdmin(DetailAdmin):
             "changed": (_("Changed"), lambda limit: limit.whole.change.number or limit.changed_keys),
             "breaker_open": (_("Breaker open"), lambda limit: limit.open_keys),
         }
-        task_site = self._task_site(request)
+        site = self.admin_site.name
         rows = [limit for summary in summaries for limit in summary.limits]
         listed = MemoryList(request, self.opts, rows, text_of=lambda limit: limit.name, statuses=statuses)
         return {
@@ -80,7 +80,7 @@ class LimitAdmin(DetailAdmin):
             "cl": listed,
             "now": now,
             "rows": [
-                {**limit_text.limit_context(limit, now, task_site), "url": self._limit_url(limit.backend, limit.name)}
+                {**limit_text.limit_context(limit, now, site), "url": self._limit_url(limit.backend, limit.name)}
                 for limit in listed.result_list
             ],
             "has_backends": len(summaries) > 1,
@@ -127,13 +127,13 @@ class LimitAdmin(DetailAdmin):
         return self.render_page(request, "admin/dhara/limit/page.html", {**context, **extra_context})
 
     def _detail_context(self, request: HttpRequest, alias: str, detail: LimitWithKeys) -> dict[str, Any]:
-        limit, now, site = detail.limit, databases.now(alias), self._task_site(request)
+        limit, now, site = detail.limit, databases.now(alias), self.admin_site.name
         return {
             "title": visible(limit.name),
             "database": alias,
             "now": now,
             "limit": limit_text.limit_context(limit, now, site),
-            "functions": [self._function_link(request, alias, function) for function in limit.functions],
+            "functions": [self._function_link(alias, function) for function in limit.functions],
             "paused": [
                 self._paused_function_row(request, alias, function_pause, now)
                 for function_pause in detail.paused_functions
@@ -158,19 +158,16 @@ class LimitAdmin(DetailAdmin):
         return {
             "id": queue_data.make_key(paused_function.backend, paused_function.function),
             "path": visible(paused_function.function),
-            "name": self._function_link(request, alias, paused_function.function),
+            "name": self._function_link(alias, paused_function.function),
             "backend": format_name(paused_function.backend),
             "note": limit_text.describe_pause(paused_function.pause, now),
             **limit_text.backlog_context(paused_function.waiting, now),
         }
 
-    def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
+    def _function_link(self, alias: str, function: str) -> str:
         """Return the function's dotted path, linked to the list of the function's held tasks."""
-        url = links.task_list_url(self._task_site(request), alias, state="HELD", function=function)
+        url = links.task_list_url(self.admin_site.name, alias, state="HELD", function=function)
         return links.link_or_text(url, format_name(function))
-
-    def _task_site(self, request: HttpRequest) -> str | None:
-        return self.admin_site.name if request.user.has_perm("dhara.view_task") else None
 
     def _task_rows(
         self, request: HttpRequest, alias: str, name: str, tasks: Sequence[TaskUnderLimit], now: datetime

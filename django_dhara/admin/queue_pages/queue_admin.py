@@ -99,8 +99,7 @@ class QueueAdmin(DetailAdmin):
         return self.render_page(request, "admin/dhara/queue/page.html", context)
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
-        may_view_tasks = request.user.has_perm(f"{self.opts.app_label}.view_task")
-        tasks_url = links.admin_url(self.admin_site.name, "task_changelist") if may_view_tasks else ""
+        tasks_url = links.admin_url(self.admin_site.name, "task_changelist")
         return FormattedQueue(
             row,
             queues.now,
@@ -146,6 +145,7 @@ class FormattedQueue:
     ) -> None:
         self.row, self.now, self.address, self.button = row, now, address, button
         self._query = {"queue": row.queue, **databases.query_params(database)}
+        self._query |= links.backend_params(database, row.backend)
         self.verb = "resume" if row.paused_at else "pause"
         self._site, self._tasks_url = site, tasks
 
@@ -227,13 +227,10 @@ class FormattedQueue:
         ]
 
     @property
-    def may_view_tasks(self) -> bool:
-        """Whether the user has permission to view tasks."""
-        return bool(self._tasks_url)
-
-    @property
     def ready(self) -> SafeString | str:
-        text, suspects = self._count_link(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
+        suspects = self.row.held.suspects
+        filters = {**_READY, "q": "-is:suspect"} if suspects else _READY
+        text = self._count_link(self.row.ready, is_capped=self._is_capped, **filters)
         if not suspects:
             return text
         title = _("These tasks were running when their worker died. They will be retried in isolation.")

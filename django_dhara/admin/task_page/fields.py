@@ -195,8 +195,7 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
         yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)
     if data.origin:
-        url = "" if ("schedule" if task.slot else "event") in data.forbidden else data.origin.address
-        yield data.origin.label, links.link_or_text(url, data.origin.shown)
+        yield data.origin.label, links.link_or_text(data.origin.address, data.origin.shown)
     parent_label = _("Triggered by") if task.is_follower else _("Enqueued by")
     if data.parent:
         yield parent_label, _task_link(data, data.parent.pk, data.parent.function)

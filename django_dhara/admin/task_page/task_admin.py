@@ -83,7 +83,6 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
         data = task_data.load_page_data(
             task.database, full_task, self.admin_site.name, may_see_logs=self.may_see_logs(request)
         )
-        data.forbidden = task_data.forbidden_models(request.user)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         references = data.calls[task.pk].objects
         objects = load_objects(request, self.admin_site, references)

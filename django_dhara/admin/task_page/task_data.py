@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -124,8 +124,6 @@ class TaskData:
     backend_known: bool
     #: The calls of the task, its parent and its children.
     calls: Mapping[UUID, ShownCall] = field(default_factory=dict)
-    #: The models whose pages the user may not see, such as "worker".
-    forbidden: Collection[str] = ()
 
     @property
     def is_paused(self) -> bool:
@@ -139,18 +137,12 @@ class TaskData:
         return any(limit.give_up_after for limit in getattr(task, "limits", ()))
 
     def url(self, model: str, key: object) -> str:
-        """Return the URL of the page of a worker, a queue or a limit, or "" if the user cannot open that page."""
-        return "" if model in self.forbidden else links.admin_url(self.site, f"{model}_change", key)
+        """Return the URL of the page of a worker, a queue or a limit, or "" if the site does not have that page."""
+        return links.admin_url(self.site, f"{model}_change", key)
 
     def link(self, model: str, name: str, text: str = "") -> SafeString | str:
         """Return a link to a queue or a limit of the task's backend."""
         return links.link_or_text(self.url(model, quote(make_key(self.task.backend, name))), text or format_name(name))
-
-
-def forbidden_models(user: Any) -> set[str]:
-    """Return the models that a task's page links to, but that the user may not see."""
-    models = ("worker", "queue", "limit", "schedule", "event")
-    return {model for model in models if not user.has_perm(f"dhara.view_{model}")}
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:

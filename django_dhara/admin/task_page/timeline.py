@@ -180,7 +180,7 @@ def _describe_pauses(data: TaskData) -> Iterator[SafeString]:
         )
         yield format_html(text, audit.format_pause(data.paused_at, data.now, data.paused_by), link)
     if data.is_function_paused:
-        url = "" if "limit" in data.forbidden else links.admin_url(data.site, "limit_changelist")
+        url = links.admin_url(data.site, "limit_changelist")
         link = links.link_or_text(links.with_query(url, databases.query_params(task.database)), _("Limits"))
         yield format_html(_("This task's function is paused. You can resume it under {}."), link)
     for name in data.paused_limits:

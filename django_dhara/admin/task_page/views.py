@@ -86,7 +86,6 @@ class TaskPageAdmin(ReadOnlyAdmin):
             raise Http404
         row.database = task.database
         data = task_data.load_refresh_data(task.database, row, self.admin_site.name)
-        data.forbidden = task_data.forbidden_models(request.user)
         context = {**fields.status_context(data), **self.live_context(request, row)}
         return self._render_fragment(request, "live", row, context)
 

@@ -56,6 +56,7 @@ class StatusFilter(Filter):
     parameter_name = "status"
     _CHOICES: ClassVar = {
         None: Q(status__in=PRESENT),
+        "live": Q(status__in=(Status.ALIVE, Status.DRAINING)),
         "late": Q(status=Status.LATE),
         # This filter selects the same workers that the overview page counts as lost.
         RECENTLY_LOST: Q(status=Status.LOST, heartbeat_at__gt=Now() - timedelta(seconds=LOST_SECONDS)),
@@ -66,6 +67,7 @@ class StatusFilter(Filter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
         return [
+            ("live", _("Alive or draining")),
             ("late", _("Late")),
             (RECENTLY_LOST, _("Lost in the last hour")),
             ("lost", _("Lost")),
