@@ -15,6 +15,7 @@ from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -48,7 +49,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     #: The fields in which `escape_object()` escapes invisible characters.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
     #: The options and methods of `ModelAdmin` that some of the pages do not use. Overriding one gives a warning.
-    bypassed: ClassVar[tuple[str, ...]] = ("get_queryset", "has_change_permission", "has_delete_permission")
+    bypassed: ClassVar[tuple[str, ...]] = (
+        "get_actions",
+        "get_queryset",
+        "has_change_permission",
+        "has_delete_permission",
+    )
     #: The actions that have a URL, by the end of its name in `registration.PAGES`, and those that the list offers.
     routed_actions: ClassVar[Mapping[str, Callable[..., Action]]] = {}
     list_actions: ClassVar[Mapping[str, Callable[..., Action]]] = {}
@@ -100,9 +106,13 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def get_action_choices(self, request: HttpRequest, *args: Any, **kwargs: Any) -> list[Any]:
         """Return our actions for the list, followed by those that a project has added."""
-        actions = {key: action(self, request) for key, action in self.list_actions.items()}
+        actions = {key: action(self, request) for key, action in self.list_actions.items() if self._lists(key)}
         own = [(key, action.label) for key, action in actions.items() if action.is_allowed()]
         return [*own, *super().get_action_choices(request, *args, **kwargs)]
+
+    def _lists(self, key: str) -> bool:
+        """A subclass can remove one of our actions from the list, as it would remove one of Django's."""
+        return "actions" in self.bypassed or key in (self.actions or ())
 
     def missing_message(self, key: object) -> str:
         return str(self.missing % visible(key))
@@ -229,11 +239,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def redirect_with_warning(self, request: HttpRequest, message: str, url: str = "") -> HttpResponse:
         """Redirect to `url`, or else to the list page, and show the text `message` there as a warning."""
-        return self.redirect_with_message(request, message, messages.WARNING, url or self.changelist_url)
-
-    def redirect_with_message(self, request: HttpRequest, message: str, level: int, url: str) -> HttpResponse:
-        self.message_user(request, message, level)
-        return HttpResponseRedirect(url)
+        self.message_user(request, message, messages.WARNING)
+        return HttpResponseRedirect(url or self.changelist_url)
 
     def escape_object(self, row: Model) -> Model:
         """Escape invisible characters in an object's fields, because Django's own templates do not escape them."""
@@ -246,7 +253,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             return self._handle_list_action(request, extra_context)
         try:
             with databases.time_limit(databases.selected_alias(request), TIMEOUT_SECONDS):
-                return super().changelist_view(request, extra_context)
+                return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
         except databases.TooSlow:
             if not request.GET:
                 raise
@@ -254,12 +261,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             _("The query timed out after %g seconds. Filter by state or search by id to narrow it down.")
             % TIMEOUT_SECONDS
         )
-        return self.redirect_with_message(request, message, messages.ERROR, request.path)
+        return self.redirect_with_warning(request, message, request.path)
 
     def _handle_list_action(self, request: HttpRequest, extra_context: Any) -> HttpResponse:
         name, choices = request.POST.get("action", ""), dict(self.get_action_choices(request, default_choices=[]))
         self.selected_ids(request)  # only to check them
-        if name in self.list_actions:
+        if name in self.list_actions and self._lists(name):
             return self.list_actions[name](self, request).respond()
         if name in choices:
             return super().changelist_view(request, extra_context)

@@ -208,6 +208,7 @@ class TokenAdmin(ReadOnlyAdmin):
     search_fields = ("name",)
     search_help_text = gettext_lazy("Search by name.")
     ordering = ("-pk",)
+    actions = ("revoke",)
     list_actions: ClassVar = {"revoke": Revoke}
     change_form_template = "admin/dhara/token/page.html"
 

@@ -124,6 +124,7 @@ def _advance(
     counts = Counter(change.counts)
     batches = _next_batches(alias, change, batch)
     for ids, cursor in _with_upstreams_first(alias, change, batch, batches) if change.verb == "revive" else batches:
+        is_ahead, tally = cursor == change.cursor, ChangeResult({})
         if ids:
             verb = cast("tasks.Verb", change.verb)
             tally = tasks.change(verb, ids, database=alias, skip_doomed=True, **change.arguments)
@@ -131,11 +132,13 @@ def _advance(
                 # An earlier batch may already have revived tasks that depend on the tasks in this batch.
                 wait_for_revived(sql.on(alias), revived_ids, since=change.created_at, spread=change.spread)
                 wait_for_earlier(sql.on(alias), revived_ids, since=change.created_at)
+            if is_ahead:  # the cursor has yet to reach the upstreams that were left alone, and will count them then
+                tally = ChangeResult(tally.changed, answers=tally.answers, parts=tally.parts)
             counts.update(count_outcomes(tally))
             on_changed(change, tally)
-        change.looked_at += len(ids)
+        change.looked_at += len(tally.outcomes.keys() & ids if is_ahead else ids)
         change.cursor = cursor
-        if monotonic() >= deadline:
+        if (tally.changed or not is_ahead) and monotonic() >= deadline:  # the next step would repeat the same batch
             break
     change.counts = dict(counts)
     change.changed_at = Now()

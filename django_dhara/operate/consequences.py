@@ -22,6 +22,8 @@ class Consequences(NamedTuple):
     canceled_waiters: int = 0
     #: The tasks that only wait for a changed task to end, and so stop waiting for it.
     released_waiters: int = 0
+    #: The failure handlers of changed tasks, which run only after a death.
+    skipped_handlers: int = 0
     #: The unfinished subtasks and called tasks of deleted tasks. They still run.
     orphans: int = 0
     #: The subtasks of retried tasks that start from the beginning, and so may add them a second time.
@@ -62,15 +64,15 @@ WITH RECURSIVE node(id, awaits) AS (
         OFFSET 0) AS waiter ON true
     WHERE coalesce(node.awaits, 'succeeded') = 'succeeded' AND (link.kind = 'PART' OR waiter.awaits IS NOT NULL)
 )
-SELECT count(*) FILTER (WHERE awaits = 'succeeded'), count(*) FILTER (WHERE awaits = 'ended')
+SELECT count(*) FILTER (WHERE awaits = 'succeeded'), count(*) FILTER (WHERE awaits = 'ended'),
+       count(*) FILTER (WHERE awaits = 'dead')
 FROM (SELECT id, min(awaits) AS awaits FROM node GROUP BY id HAVING bool_and(awaits IS NOT NULL)) AS other
 """
 
 
-def _count_waiters(database: str, ids: Collection[UUID]) -> tuple[int, int]:
-    """Count the tasks that wait for these to succeed, directly or not, and those that then wait for them to end."""
-    [[canceled, released]] = sql.on(database)(_WAITERS, {"id": sql.array([*ids])})
-    return canceled, released
+def _count_waiters(database: str, ids: Collection[UUID]) -> Sequence[int]:
+    """Count the tasks that wait for these to succeed, directly or not, and those that wait for an end or a death."""
+    return sql.on(database)(_WAITERS, {"id": sql.array([*ids])})[0]
 
 
 #: A task with a checkpoint or with steps goes on where it has stopped, and a subtask with a key is added only once.

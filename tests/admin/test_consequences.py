@@ -1,11 +1,15 @@
 """A confirmation names what else will change, and a message says what has."""
 
+import re
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
+from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 
 from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, task
+from django_dhara.database.sql import TooSlow
 from django_dhara.limits import rules
 from django_dhara.models import BulkChange, Schedule, Task
 from django_dhara.operate import bulk
@@ -30,6 +34,10 @@ SCHEDULES = "/admin/dhara/schedule/"
 
 @task(unique=Unique())
 def refresh(): ...
+
+
+@task(unique=Unique("key", replace=True))
+def debounce(key: int, value: int): ...
 
 
 @pytest.fixture
@@ -183,3 +191,44 @@ def test_the_start_and_end_of_a_schedule_are_in_its_own_zone(client, settings, u
 def test_an_interval_that_is_too_short_is_explained_without_code(client):
     page = shown(add_schedule(client, interval_0="0"))
     assert ("Enter an interval between one second and" in page, "every()" in page) == (True, False)
+
+
+def test_a_bulk_retry_gets_past_upstreams_that_it_leaves_alone_and_counts_them_once():
+    first = last = add.enqueue(1)
+    for _ in range(8):
+        last = part.using(after=last).enqueue()
+    cancel(first), run_all()
+    change = bulk.create("default", "revive", parse("state:canceled function:part"))
+    for _ in range(6):
+        change = bulk.step("default", change.pk, batch=2, seconds=0)
+    assert (bool(change.finished_at), change.counts, change.looked_at) == (True, {"doomed": 8}, 8)
+
+
+def test_a_cancellation_counts_the_failure_handlers(client):
+    part.using(after=(first := part.enqueue()), when="dead").enqueue()
+    assert "1 failure handler will not run for this work" in shown(ask(client, "cancel", first))
+
+
+def test_a_confirmation_says_if_its_consequences_take_too_long_to_count(client, monkeypatch):
+    monkeypatch.setattr("django_dhara.admin.task_list.actions.find_consequences", Mock(side_effect=TooSlow))
+    assert "There are too many to count them." in shown(ask(client, "cancel", part.enqueue()))
+
+
+def test_running_a_replacing_function_says_that_the_waiting_task_has_changed(client):
+    debounce.enqueue(1, 1)
+    form = client.get(f"{LIST}run/?function={debounce.module_path}")
+    [told] = messages(press(client, form, "Run", **{"argument-key": "1", "argument-value": "99"}))
+    assert ("takes the new arguments" in told, "99" in str(Task.objects.get().payload)) == (True, True)
+
+
+def test_a_subclass_can_remove_an_action_from_a_list(client, monkeypatch):
+    schedules.set("refresh", every(hours=1), refresh.bind())
+    monkeypatch.setattr(admin.site.get_model_admin(Schedule), "actions", ["resume"])
+    assert re.findall(r'<option value="(\w+)"', client.get(SCHEDULES).text) == ["resume"]
+    client.post(SCHEDULES, {"action": "pause", "_selected_action": Schedule.objects.get().pk})
+    assert Schedule.objects.get().paused_at is None
+
+
+def test_an_action_on_all_rows_refuses_an_invalid_filter(client):
+    data = {"action": "drain", "select_across": "1"}
+    assert client.post("/admin/dhara/worker/?status=zz", data).status_code == 400

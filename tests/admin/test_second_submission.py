@@ -194,7 +194,9 @@ def test_each_action_has_a_scenario(client):
         actions |= {f"{name} {key}" for key in pages.routed_actions}
         actions |= {f"{name} list {key}" for key in pages.list_actions}
         actions |= {f"{name} add"} if pages.has_add_permission(request) else set()
-        assert not pages.actions  # Django's own kind of action would have no protection
+        assert {
+            *(pages.actions or ())
+        } <= pages.list_actions.keys()  # Django's own kind of action would have no protection
     assert actions - SCENARIOS.keys() == {"bulkchange step"}  # which is meant to be repeated
 
 
@@ -315,6 +317,18 @@ def test_an_action_for_a_projects_model_is_not_repeated(client, monkeypatch):
     first, second = (messages(press.send(client, action="part", _selected_action=product.pk)) for _ in range(2))
     assert (Task.objects.count(), second) == (1, [REPEATED + first[0]])
     assert '<a href="' in second[0]
+
+
+def test_a_projects_action_may_call_several_of_ours(client, monkeypatch):
+    def both(*args):
+        task_action(part)(*args), task_action(part)(*args)
+
+    monkeypatch.setattr(admin.site.get_model_admin(Product), "actions", [both])
+    product = Product.objects.create(name="a", price=1)
+    press = find_press(client.get("/admin/shop/product/"), "Log out")._replace(address="/admin/shop/product/")
+    for _ in range(2):
+        press.send(client, action="both", _selected_action=product.pk)
+    assert Task.objects.count() == 2
 
 
 @pytest.mark.parametrize(

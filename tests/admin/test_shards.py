@@ -1,11 +1,12 @@
 """The admin of a project with shards."""
 
 import threading
+from unittest.mock import patch
 from urllib.parse import urlencode
 
 import pytest
 from django.contrib import admin
-from django.db import OperationalError
+from django.db import OperationalError, connections
 from django.db.models.functions import Now
 from django.urls import reverse
 
@@ -19,6 +20,7 @@ from tests.app import sharded
 from tests.app.models import Note
 from tests.app.sharded import work
 from tests.support.admin import LIST, a_client, messages, shown
+from tests.support.html_forms import find_press
 from tests.support.polling import TIMEOUT
 from tests.support.shards import shard_schemas, shards, stored, take_down  # noqa: F401
 
@@ -194,3 +196,13 @@ def test_an_action_enqueues_nothing_if_one_of_its_shards_is_down(monkeypatch):
     with pytest.raises(OperationalError):
         task_action(reprice).row_task.enqueue(None, Product.objects.all())
     assert not models.Task.objects.using("db_eu").exists()
+
+
+def test_a_form_for_a_healthy_shard_works_once_while_the_first_is_down(client, settings):
+    settings.TASKS = {name: settings.TASKS[name] for name in ("default", "eu", "us", "home")}
+    press = find_press(client.get(f"{LIST}run/?function={work.module_path}"), "Run")
+    connections["db_eu"].close()
+    with patch.object(connections["db_eu"], "get_new_connection", side_effect=OperationalError("down")):
+        for _ in range(2):
+            assert press.send(client, follow=False, **{"argument-tenant": "us:a"}).status_code == 302
+    assert stored() == [("us", "work")]

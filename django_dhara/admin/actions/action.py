@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.contrib import messages
+from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.utils.html import conditional_escape, format_html
@@ -149,6 +150,10 @@ class Action:
     def perform(self) -> Result | None:
         """Make the change. Return None to show the form again, after adding an error to it."""
         raise NotImplementedError
+
+    def missing(self) -> Refusal:
+        """Return the refusal for an object that does not exist."""
+        return Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.model_admin.changelist_url)
 
     @property
     def data(self) -> Any:

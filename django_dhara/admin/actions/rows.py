@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any, ClassVar
 
-from django.contrib.admin.utils import unquote
+from django.contrib.admin.options import IncorrectLookupParameters
+from django.core.exceptions import BadRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext_lazy
 
@@ -58,13 +59,15 @@ class RowAction(Action):
         if self.object_id:
             return [row] if (row := self.find()) else []
         if self.request.POST.get("select_across") == "1":
-            return [*self.model_admin.get_changelist_instance(self.request).queryset[:MAX_ROWS]]
+            try:
+                return [*self.model_admin.get_changelist_instance(self.request).queryset[:MAX_ROWS]]
+            except IncorrectLookupParameters:
+                raise BadRequest("Invalid filter.") from None
         return [*self.model_admin.get_queryset(self.request).filter(pk__in=self.model_admin.selected_ids(self.request))]
 
     def is_ready(self) -> bool:
         if self.object_id and not self.rows:
-            message = self.model_admin.missing_message(unquote(self.object_id))
-            raise Refusal(message, self.model_admin.changelist_url)
+            raise self.missing()
         if not self.rows:
             raise Refusal(_("Nothing was changed. Select at least one row and an action."))
         return super().is_ready()

@@ -7,19 +7,22 @@ page again, therefore makes a new submission.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from datetime import timedelta
+from itertools import count
 from typing import Any
 from uuid import UUID
 
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models.functions import Now
 from django.http import HttpRequest
 from django.utils.crypto import salted_hmac
 
 from django_dhara.encoding.jsonb import compact
 from django_dhara.models import Submission
+from django_dhara.tasks.shards import OUTAGES
 
 #: How long a submission is remembered.
 KEEP = timedelta(days=7)
@@ -38,15 +41,29 @@ def key_of(request: HttpRequest) -> UUID | None:
     if not (token := page_token(request)):
         return None
     entered = sorted(item for item in request.POST.lists() if item[0] not in _VARYING_FIELDS)
-    text = compact([str(request.user.pk), request.get_full_path(), token, entered])
+    number = next(request.META.setdefault("dhara.submissions", count()))  # a project's action may call several of ours
+    text = compact([str(request.user.pk), request.get_full_path(), token, entered, number])
     return UUID(bytes=salted_hmac("django_dhara.admin.submission", text, algorithm="sha256").digest()[:16])
 
 
+@dataclass
 class Claim:
     """The right to carry out a submission. If `is_first` is false, an earlier request had it, and left its `reply`."""
 
-    def __init__(self, *, is_first: bool = True, reply: Any = None) -> None:
-        self.is_first, self.reply = is_first, reply
+    is_first: bool
+    reply: Any
+
+
+def any_database(aliases: Iterable[str]) -> str:
+    """Choose the database for a submission whose tasks may go to any of these, or return "" if none is up.
+
+    One without an open transaction comes first, because a shard refuses to enqueue while another has written in one.
+    """
+    for alias in sorted(aliases, key=lambda alias: connections[alias].in_atomic_block):
+        with suppress(*OUTAGES):
+            connections[alias].ensure_connection()
+            return alias
+    return ""
 
 
 @contextmanager
@@ -60,6 +77,7 @@ def claim(database: str, key: UUID | None, *, is_atomic: bool) -> Iterator[Claim
             and a block that sets no reply is rolled back.
     """
     rows = Submission.objects.using(database)
+    is_atomic &= bool(database)
     with transaction.atomic(using=database) if is_atomic else nullcontext():
         row, is_new = rows.get_or_create(pk=key) if key else (None, True)
         own = Claim(is_first=is_new, reply=row and row.reply)

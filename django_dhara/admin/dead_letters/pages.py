@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.contrib import messages
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
@@ -85,7 +84,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
                 return view(request)
             except databases.TooSlow:
                 message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
-                return self.redirect_with_message(request, message, messages.ERROR, self.changelist_url)
+                return self.redirect_with_warning(request, message)
 
         return wrapper
 

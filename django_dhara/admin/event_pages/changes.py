@@ -58,7 +58,7 @@ class Replay(Action):
         """The topic's database, backend and name."""
         key = unquote(self.object_id)
         if (location := event_data.locate_topic(key, databases.selected_alias(self.request))) is None:
-            raise Refusal(self.model_admin.missing_message(key), self.model_admin.changelist_url)
+            raise self.missing()
         return location
 
     @cached_property

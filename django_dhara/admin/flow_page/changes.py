@@ -73,12 +73,12 @@ class ChangeFlow(TaskChange):
         except databases.TooSlow:
             raise Refusal(str(TOO_LARGE), page) from None
         except TaskResultDoesNotExist:
-            raise Refusal(self.model_admin.missing_message(task.pk), self.model_admin.changelist_url) from None
+            raise self.missing() from None
 
     @cached_property
-    def consequences(self) -> Consequences:
+    def consequences(self) -> Consequences | None:
         """The parts belong to the flow, whose tasks the page counts."""
-        return super().consequences._replace(parts=0)
+        return (found := super().consequences) and found._replace(parts=0)
 
     def question(self) -> str:
         return str(_TEXTS[self.verb.change][0])

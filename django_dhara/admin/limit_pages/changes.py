@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 from django import forms
 from django.contrib.admin.utils import unquote
@@ -37,16 +37,6 @@ from django_dhara.tasks.limits import MAX_NUMBER
 #: id of a limit, because limit ids always contain a colon.
 FUNCTIONS_LOG_ID = "functions"
 _KEY_SEPARATOR = " Key: "
-
-
-class Outcome(NamedTuple):
-    """The messages that describe the result of submitting a form."""
-
-    #: The message shown to the user.
-    message: str
-    #: The message for the admin log. It is empty if nothing changed.
-    logged: str = ""
-    is_complete: bool = True
 
 
 class ChangeForm(forms.Form):
@@ -110,10 +100,18 @@ class ChangeForm(forms.Form):
         subject = self.subject
         name = visible(subject.name)
         key = _("a hidden key") if redaction.hides_key(subject.name, subject.value) else visible(subject.value)
-        outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
-        return Result(outcome.message, [_entry(subject, outcome.logged)] if outcome.logged else [], outcome.is_complete)
+        return self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
 
-    def apply(self, name: str) -> Outcome:
+    def log(self, message: str) -> list[audit.Entry]:
+        subject = self.subject
+        key = queue_data.make_key(subject.backend, subject.name)
+        if subject.is_function:
+            key, message = FUNCTIONS_LOG_ID, f"{subject.name}: {message}"
+        elif subject.value:
+            message = _redact_key(subject.name, f"{message}{_KEY_SEPARATOR}{subject.value}")
+        return [audit.Entry(Limit, key, subject.name, message)]
+
+    def apply(self, name: str) -> Result:
         """Apply the change to `subject`. `name` is the subject's display name, for use in messages."""
         raise NotImplementedError
 
@@ -132,21 +130,21 @@ class NumberForm(ChangeForm):
         error_messages={"min_value": gettext_lazy("The minimum is 1. To stop tasks from starting, pause the limit.")},
     )
 
-    def apply(self, name: str) -> Outcome:
+    def apply(self, name: str) -> Result:
         number = self.cleaned_data["number"]
         params = {"name": name, "number": format_number(number)}
         if overrides.set_number(self.subject, number):
-            return Outcome(_("The limit %(name)s is now %(number)s.") % params, f"Set the limit to {number}.")
-        return Outcome(_("The limit %(name)s was already %(number)s.") % params)
+            return Result(_("The limit %(name)s is now %(number)s.") % params, self.log(f"Set the limit to {number}."))
+        return Result(_("The limit %(name)s was already %(number)s.") % params)
 
 
 class ResetForm(ChangeForm):
     permission = "change_limit"
 
-    def apply(self, name: str) -> Outcome:
+    def apply(self, name: str) -> Result:
         if overrides.reset(self.subject):
-            return Outcome(_("The limit %s was reset.") % name, "Reset the limit.")
-        return Outcome(_("The limit %s had no override to reset.") % name)
+            return Result(_("The limit %s was reset.") % name, self.log("Reset the limit."))
+        return Result(_("The limit %s had no override to reset.") % name)
 
 
 class PauseForm(ChangeForm):
@@ -184,34 +182,38 @@ class PauseForm(ChangeForm):
             message = _("%s is not valid. Enter a duration, or a time within the next hundred years.")
             raise forms.ValidationError(message % visible(text)) from None
 
-    def apply(self, name: str) -> Outcome:
+    def apply(self, name: str) -> Result:
         reason, until = self.cleaned_data["reason"], self.cleaned_data["until"]
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
         log_message = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.is_paused_as(self.subject, reason, end):
-            return Outcome(_("%s was already paused.") % name)
+            return Result(_("%s was already paused.") % name)
         if overrides.pause(self.subject, reason, until):
-            return Outcome(_("Paused %s. Running tasks continue to their end or their next step.") % name, log_message)
-        return Outcome(_("%s was already paused. The reason and end time were updated.") % name, log_message)
+            return Result(
+                _("Paused %s. Running tasks continue to their end or their next step.") % name, self.log(log_message)
+            )
+        return Result(_("%s was already paused. The reason and end time were updated.") % name, self.log(log_message))
 
 
 class ResumeForm(ChangeForm):
-    def apply(self, name: str) -> Outcome:
+    def apply(self, name: str) -> Result:
         if overrides.resume(self.subject):
-            return Outcome(_("Resumed %s.") % name, "Resumed.")
-        return Outcome(_("%s was not paused.") % name)
+            return Result(_("Resumed %s.") % name, self.log("Resumed."))
+        return Result(_("%s was not paused.") % name)
 
 
 class TryNowForm(ChangeForm):
-    def apply(self, name: str) -> Outcome:
+    def apply(self, name: str) -> Result:
         is_open, has_probe, is_probing = probe_now.try_now(self.subject)
         if not is_open:
-            return Outcome(_("%s is not an open breaker.") % name)
+            return Result(_("%s is not an open breaker.") % name)
         if is_probing and not has_probe:
-            return Outcome(_("A probe of %s is already running.") % name, "Asked for a probe.", is_complete=False)
+            return Result(
+                _("A probe of %s is already running.") % name, self.log("Asked for a probe."), is_complete=False
+            )
         no_probe = _("No task of %s can run as a probe now. A probe needs a due task or a retry that is not paused.")
         text = _("A probe of %s is due now.") if has_probe else no_probe
-        return Outcome(text % name, "Asked for a probe.", has_probe)
+        return Result(text % name, self.log("Asked for a probe."), has_probe)
 
 
 FORMS: dict[str, type[ChangeForm]] = {
@@ -242,7 +244,7 @@ class ChangeLimit(Action):
         limit = parse_limit_id(self.object_id)
         declared = limit and limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name)
         if not (limit and declared):
-            raise Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.model_admin.changelist_url)
+            raise self.missing()
         return limit, declared.rule
 
     @cached_property
@@ -309,15 +311,6 @@ def _pausable_functions(alias: str) -> Iterator[Subject]:
         )
         for function in sorted({*registry.imported(backend), *limited_functions, *paused_functions}):
             yield Subject(alias, backend, function, is_function=True)
-
-
-def _entry(subject: Subject, message: str) -> audit.Entry:
-    key = queue_data.make_key(subject.backend, subject.name)
-    if subject.is_function:
-        key, message = FUNCTIONS_LOG_ID, f"{subject.name}: {message}"
-    elif subject.value:
-        message = _redact_key(subject.name, f"{message}{_KEY_SEPARATOR}{subject.value}")
-    return audit.Entry(Limit, key, subject.name, message)
 
 
 def history_entries(key: str, now: datetime, name: str = "") -> Iterator[tuple[str, str, str]]:

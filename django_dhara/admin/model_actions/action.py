@@ -11,7 +11,6 @@ from django.contrib import admin
 from django.contrib.admin.sites import all_sites
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
@@ -21,6 +20,7 @@ from django.utils.translation import ngettext
 
 from django_dhara.admin import audit
 from django_dhara.admin.actions.action import Action, Result
+from django_dhara.admin.actions.submissions import any_database
 from django_dhara.admin.model_actions import page
 from django_dhara.admin.model_actions.selection import Enqueued, RowTask
 from django_dhara.admin.text import format_number
@@ -104,7 +104,7 @@ class EnqueueForRows(Action):
         super().__init__(model_admin, request)
         self.row_task, self.name, self.queryset = row_task, name, queryset
         # A shard refuses an enqueue while another database has an open transaction with writes.
-        self.is_atomic = bool(self.database) and not shards.is_sharded(row_task.task.backend)
+        self.is_atomic = not shards.is_sharded(row_task.task.backend)
 
     def respond(self) -> HttpResponse:
         try:
@@ -116,10 +116,9 @@ class EnqueueForRows(Action):
 
     @cached_property
     def database(self) -> str:
-        """The database of the task's backend, or "" if that is not Dhara's. Of shards, one without a transaction."""
+        """The database of the task's backend, or "" if that is not Dhara's."""
         backends = (task_backends[alias] for alias in shards.expand(self.row_task.task.backend))
-        aliases = [backend.settings.database for backend in backends if isinstance(backend, DharaBackend)]
-        return str(min(aliases, key=lambda alias: connections[alias].in_atomic_block, default=""))
+        return any_database(backend.settings.database for backend in backends if isinstance(backend, DharaBackend))
 
     def perform(self) -> Result:
         enqueued = self.row_task.enqueue(self.request, self.queryset)

@@ -20,6 +20,7 @@ from django_dhara.access.starts import may_start
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import audit, databases
 from django_dhara.admin.actions.action import Refusal, Result
+from django_dhara.admin.actions.submissions import any_database
 from django_dhara.admin.calls import ShownCall, show_handlers
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
@@ -105,7 +106,7 @@ class RunTask(ActionOnTask):
     @cached_property
     def database(self) -> str:
         """A sharded function has no database until its arguments are known."""
-        return database_for_backend(self.function.backend) or super().database
+        return database_for_backend(self.function.backend) or any_database(databases.database_aliases())
 
     @property
     def back(self) -> str:
@@ -148,13 +149,18 @@ class RunTask(ActionOnTask):
         with databases.time_limit(backend_of(call.task).settings.database, TIMEOUT_SECONDS):
             [result] = enqueue_many([call])
             url = self.model_admin.object_url(result.id)
+            row = Row(id=result.id, function=call.task.module_path)
+            if result.duplicate and getattr(getattr(call.task, "unique", None), "replace", False):
+                message = _(
+                    "No task was added, because the function is unique. This equal task takes the new arguments, "
+                    "unless it has started."
+                )
+                return Result(message, [audit.entry_for(row, "Replaced by hand.")], is_complete=False, url=url)
             if result.duplicate:
-                message = _("No task was added, because the function is unique and already has an equal task.")
-                # With `replace=True`, the existing task may have taken the new arguments.
-                is_replaced = getattr(getattr(call.task, "unique", None), "replace", False)
-                row = Row(id=result.id, function=call.task.module_path)
-                return Result(message, [audit.entry_for(row, "Enqueued again by hand.")] * is_replaced, False, url)
-            entries = self.record(Row(id=result.id, function=call.task.module_path))
+                return Result(
+                    _("No task was added, because the function is unique and already has an equal task."), url=url
+                )
+            entries = self.record(row)
         return Result(_("The task was enqueued."), entries, url=url)
 
     def record(self, task: Row) -> list[audit.Entry]:
@@ -178,7 +184,7 @@ class ActionOnOriginal(RunTask):
         rows = Row.objects.using(self.database).defer("payload", "result", "progress", "checkpoint")
         row: Any = rows.annotate(payload_text=Cast("payload", TextField())).filter(pk=self.task.pk).first()
         if row is None:
-            raise Refusal(self.model_admin.missing_message(self.object_id), self.model_admin.changelist_url)
+            raise self.missing()
         row.database = self.database
         return row
 

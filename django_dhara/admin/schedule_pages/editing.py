@@ -16,7 +16,8 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import starts
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.admin import audit, databases
-from django_dhara.admin.actions.action import Action, Refusal, Result
+from django_dhara.admin.actions.action import Action, Result
+from django_dhara.admin.actions.submissions import any_database
 from django_dhara.admin.forms import list_errors
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
@@ -58,6 +59,10 @@ class AddSchedule(Action):
 
     def is_allowed(self) -> bool:
         return bool(self.model_admin.has_add_permission(self.request))
+
+    @cached_property
+    def database(self) -> str:
+        return any_database([databases.selected_alias(self.request), *databases.database_aliases()])
 
     @property
     def back(self) -> str:
@@ -117,7 +122,7 @@ class EditSchedule(AddSchedule):
     @property
     def row(self) -> Any:
         if (row := self.found) is None:
-            raise Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.model_admin.changelist_url)
+            raise self.missing()
         return row
 
     @cached_property

@@ -10,7 +10,6 @@ from django.contrib.admin.utils import quote, unquote
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
-from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -85,7 +84,7 @@ class ScheduleAdmin(DetailAdmin):
     search_help_text = gettext_lazy("Search by name or function.")
     ordering = ("backend", "name")
     routed_actions: ClassVar = {"edit": EditSchedule, **BUTTONS}
-    list_actions = BUTTONS
+    list_actions, actions = BUTTONS, (*BUTTONS,)
     missing = gettext_lazy("Schedule %s does not exist.")
 
     # The list page
@@ -93,9 +92,6 @@ class ScheduleAdmin(DetailAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
         return rows
-
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:

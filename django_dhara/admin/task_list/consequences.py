@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 from uuid import UUID
 
@@ -47,6 +47,11 @@ _CONSEQUENCES = {
         "%(count)s tasks that wait for this work to end will go on without it.",
         "count",
     ),
+    "skipped_handlers": ngettext_lazy(
+        "%(count)s failure handler will not run for this work, because a cancellation is not a failure.",
+        "%(count)s failure handlers will not run for this work, because a cancellation is not a failure.",
+        "count",
+    ),
     "orphans": ngettext_lazy(
         "%(count)s unfinished task of the same job will still run. To stop it, cancel the job first.",
         "%(count)s unfinished tasks of the same job will still run. To stop them, cancel the job first.",
@@ -60,7 +65,9 @@ _CONSEQUENCES = {
 }
 
 
-def describe_consequences(verb: Any, found: Consequences) -> Iterator[str]:
+def describe_consequences(verb: Any, found: Consequences | None) -> Iterable[str]:
+    if found is None:
+        return [_("This may also affect subtasks and waiting tasks. There are too many to count them.")]
     texts = {"parts": _RETRIED_PARTS if verb.is_retry else _CANCELED_PARTS, **_CONSEQUENCES}
     return (with_count(texts[name], count) for name, count in found._asdict().items() if count)
 

@@ -76,7 +76,7 @@ class SendMessage(ActionOnTask):
             with databases.time_limit(self.database, TIMEOUT_SECONDS):
                 answer = send(task.pk, name, self.form.cleaned_data["value"], backend=task.backend)
         except TaskResultDoesNotExist:
-            raise Refusal(self.model_admin.missing_message(task.pk), self.model_admin.changelist_url) from None
+            raise self.missing() from None
         except PayloadError as error:
             self.form.add_error("value", visible(error))
             return None

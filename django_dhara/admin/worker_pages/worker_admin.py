@@ -11,7 +11,6 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
-from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -117,6 +116,7 @@ class WorkerAdmin(DetailAdmin):
     search_help_text = gettext_lazy("Search by host, name or version.")
     ordering = (F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")
     routed_actions: ClassVar = {"drain": Drain, "stacks": ShowStacks}
+    actions = ("drain",)
     list_actions: ClassVar = {"drain": Drain}
     missing = gettext_lazy("Worker %s does not exist. Workers are removed a day after their last heartbeat.")
     change_form_template = "admin/dhara/worker/page.html"
@@ -173,9 +173,6 @@ class WorkerAdmin(DetailAdmin):
     @admin.display(description=gettext_lazy("memory"))
     def memory_(self, worker: Any) -> str:
         return format_memory(worker)
-
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
     # The detail page
 
