@@ -171,6 +171,14 @@ class QueueBacklog(NamedTuple):
     later: tuple[tuple[str, str, int], ...] = ()
     is_later_capped: bool = False
     collected: CollectedValues = CollectedValues()
+    #: The suspects that are due, which `ready` omits, and when the first one became due.
+    suspects: int = 0
+    suspects_since: datetime | None = None
+
+    def with_suspects(self) -> QueueBacklog:
+        """Count the suspects as ready, as they are for a queue that no worker serves."""
+        since = min(filter(None, (self.ready_since, self.suspects_since)), default=None)
+        return self._replace(ready=self.ready + self.suspects, ready_since=since)
 
     @property
     def held(self) -> int:
@@ -261,12 +269,14 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
             shown_as_held=backlog.shown_as_held + awaiting + in_line_due,
             is_held_capped=backlog.is_held_capped or is_capped,
         )
-    for backend_alias, queue, state, shown, number, next_retry, is_capped in later:
+    for backend_alias, queue, state, shown, number, next_retry, is_capped, suspects, since in later:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
         queues[backend_alias, queue] = backlog._replace(
             later=backlog.later + ((state, shown, number),) * (shown in NOT_DUE),
             next_retry=min(filter(None, (backlog.next_retry, next_retry)), default=None),
             is_later_capped=is_capped,
+            suspects=backlog.suspects + suspects,
+            suspects_since=min(filter(None, (backlog.suspects_since, since)), default=None),
         )
     for name, values in collected.items():
         queues[name] = queues.get(name, QueueBacklog(*name))._replace(collected=values)
@@ -284,10 +294,12 @@ FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
 """
 _FIRST_ROWS = f"""(SELECT backend, queue, state, run_at, {SHOWN_STATE} AS shown FROM dhara_task
     WHERE {{}} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, {{}} LIMIT {COUNT_LIMIT})"""
+_IS_DUE_SUSPECT = "WHERE state = 'PENDING' AND run_at <= statement_timestamp()"
 # A limited task that is not due is always in the index of `REJOINED`, where a backlog of new tasks cannot hide it.
 _LATER = f"""/* dhara:stats_later */
 SELECT backend, queue, state, shown, count(*), min(run_at) FILTER (WHERE shown = 'RETRYING'),
-       sum(count(*)) OVER () >= {COUNT_LIMIT}
+       sum(count(*)) OVER () >= {COUNT_LIMIT},
+       count(*) FILTER ({_IS_DUE_SUSPECT}), min(run_at) FILTER ({_IS_DUE_SUSPECT})
 FROM ({_FIRST_ROWS.format(REJOINED, FIRST_KEY)} UNION ALL {_FIRST_ROWS.format(SUSPECTED, "priority DESC")}) AS few
 GROUP BY backend, queue, state, shown"""
 _AWAITING = f"""/* dhara:stats_awaiting */

@@ -139,7 +139,7 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
     if facts.workers is None or facts.waiting is None:
         return items
     for backend in {queue.backend for queue in facts.waiting} - _served_backends(facts):
-        queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
+        queues = [queue.with_suspects() for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready_count = sum(queue.ready for queue in queues)
         if since and queue_problem((facts.now - since).total_seconds(), is_served=False):
@@ -155,6 +155,8 @@ def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
 
 
 def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
+    is_served = _is_served(facts, queue.backend, queue.queue)
+    queue = queue if is_served and not queue.paused_at else queue.with_suspects()
     names = {"queue": isolate_name(queue.queue), "number": format_number(queue.ready) + "+" * queue.is_capped}
     fields: dict[str, Any] = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
@@ -171,7 +173,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
         )
         return catalog.PAUSED.item(message % names, queue.paused_at, **fields)
     wait_seconds = (facts.now - queue.ready_since).total_seconds() if queue.ready_since else 0.0
-    problem = queue_problem(wait_seconds, is_served=_is_served(facts, queue.backend, queue.queue))
+    problem = queue_problem(wait_seconds, is_served=is_served)
     if problem == "unserved":
         message = ngettext(
             "No worker serves queue %(queue)s, and %(number)s task is ready.",

@@ -232,3 +232,22 @@ def test_a_subclass_can_remove_an_action_from_a_list(client, monkeypatch):
 def test_an_action_on_all_rows_refuses_an_invalid_filter(client):
     data = {"action": "drain", "select_across": "1"}
     assert client.post("/admin/dhara/worker/?status=zz", data).status_code == 400
+
+
+def test_a_copy_counts_the_tasks_that_will_wait_for_it(client):
+    part.using(after=(first := part.enqueue())).enqueue()
+    end(claim(), "discard")
+    assert "1 waiting task will go on when the new task has succeeded." in shown(ask(client, "copy", first))
+
+
+@pytest.mark.parametrize(
+    ("others", "problem"), [(["mail"], "No worker serves queue solo"), (None, "No worker is alive")]
+)
+def test_the_overview_reports_a_queue_whose_only_tasks_were_rescued_from_its_dead_worker(client, others, problem):
+    if others:
+        a_worker(queues=others)
+    for _ in range(2):
+        a_task(queue="solo", lost=1, run_at=ago(60))
+    assert f"{problem}, and 2 tasks are ready." in shown(client.get("/admin/dhara/")).replace("\u2068", "").replace(
+        "\u2069", ""
+    )

@@ -43,7 +43,7 @@ WAYS = {
 def test_the_confirmation_counts_the_tasks_of_the_job(operator, job, way):
     address, data = WAYS[way](job.id)
     page = shown(operator.post(address, data))
-    assert ("Cancel 4 tasks?" in page, "This also cancels 3 other tasks of the same job." in page) == (True, True)
+    assert ("Cancel 4 tasks?" in page, "This includes 3 tasks that belong to the same job." in page) == (True, True)
     assert count()["CANCELED"] == 0
     assert messages(operator.post(address, {**data, "confirmed": "yes"}, follow=True)) == ["4 tasks canceled."]
     assert [entry.object_id for entry in LogEntry.objects.all()] == [job.id]
@@ -52,7 +52,7 @@ def test_the_confirmation_counts_the_tasks_of_the_job(operator, job, way):
 def test_the_confirmation_of_a_retry_counts_them_too(operator, job):
     cancel(job)
     page = shown(operator.post(LIST, {"action": "retry", "_selected_action": [job.id]}))
-    assert ("Retry 4 tasks?" in page, "This also retries 3 other tasks of the same job." in page) == (True, True)
+    assert ("Retry 4 tasks?" in page, "This includes 3 tasks that belong to the same job." in page) == (True, True)
 
 
 def test_a_canceled_part_says_how_to_continue_its_job(operator, job):
@@ -67,7 +67,7 @@ def test_a_task_without_parts_is_canceled_with_one_click(operator):
 def test_the_confirmation_of_a_bulk_change_counts_them_too(operator, job):
     page = operator.post(f"{LIST}?q=state:held", {"action": "cancel", "select_across": "1"})
     assert "Cancel 4 tasks?" in shown(page)
-    assert "This also cancels 3 other tasks of the same job." in shown(page)
+    assert "This includes 3 tasks that belong to the same job." in shown(page)
 
 
 def test_a_completed_task_offers_to_cancel_and_retry_its_subtasks(operator):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Any
 from uuid import UUID
 
 from django.db.models import Q
@@ -18,7 +17,7 @@ from django_dhara.flows.copies import find_new_repeats, find_repeats
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.models import Link, Step, Task
 from django_dhara.operate.consequences import Consequences
-from django_dhara.states import EXPECTED, RESOLVED, StepKind, StepState
+from django_dhara.states import EXPECTED, RESOLVED, State, StepKind, StepState
 from django_dhara.steps.failures import step_name
 from django_dhara.tasks import registry
 
@@ -26,17 +25,12 @@ from django_dhara.tasks import registry
 MAX_STEPS, MAX_NAMES = 10_000, 20
 _ARRIVED = (StepState.SENT, StepState.DONE)
 
-_CANCELED_PARTS = ngettext_lazy(
-    "This also cancels %(count)s other task of the same job.",
-    "This also cancels %(count)s other tasks of the same job.",
-    "count",
-)
-_RETRIED_PARTS = ngettext_lazy(
-    "This also retries %(count)s other task of the same job.",
-    "This also retries %(count)s other tasks of the same job.",
-    "count",
-)
 _CONSEQUENCES = {
+    "parts": ngettext_lazy(
+        "This includes %(count)s task that belongs to the same job.",
+        "This includes %(count)s tasks that belong to the same job.",
+        "count",
+    ),
     "canceled_waiters": ngettext_lazy(
         "%(count)s task that waits for this work to succeed will be canceled.",
         "%(count)s tasks that wait for this work to succeed will be canceled.",
@@ -63,13 +57,17 @@ _CONSEQUENCES = {
         "count",
     ),
 }
+_WAIT_FOR_COPY = ngettext_lazy(
+    "%(count)s waiting task will go on when the new task has succeeded.",
+    "%(count)s waiting tasks will go on when the new task has succeeded.",
+    "count",
+)
 
 
-def describe_consequences(verb: Any, found: Consequences | None) -> Iterable[str]:
+def describe_consequences(found: Consequences | None) -> Iterable[str]:
     if found is None:
         return [_("This may also affect subtasks and waiting tasks. There are too many to count them.")]
-    texts = {"parts": _RETRIED_PARTS if verb.is_retry else _CANCELED_PARTS, **_CONSEQUENCES}
-    return (with_count(texts[name], count) for name, count in found._asdict().items() if count)
+    return (with_count(_CONSEQUENCES[name], count) for name, count in found._asdict().items() if count)
 
 
 class UnexpectedRepeat(InvalidEdit):
@@ -116,6 +114,10 @@ def _describe_links(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
     links, status = Link.objects.using(alias), Link.Status
     if links.filter(upstream_id__in=ids, kind=Link.Kind.CALL, argument__isnull=False).exists():
         yield _("The task that has called this one will not get the new result. Use “Retry” to let it go on.")
+    waiters = Task.objects.using(alias).filter(state=State.HELD, awaits="succeeded")
+    owners = links.filter(upstream_id__in=ids, kind=Link.Kind.AFTER).values("owner_id")
+    if count := waiters.filter(pk__in=owners).count():
+        yield with_count(_WAIT_FOR_COPY, count)
     parts = links.filter(status__in=status.values, owner_id__in=ids, kind__in=(Link.Kind.PART, Link.Kind.CALL))
     if parts.filter(Q(status__in=(status.OPEN, status.COMPLETED)) | Q(upstream_id__in=ids)).exists():
         yield _("Subtasks and called tasks will be enqueued again, even those that have completed or will still run.")
