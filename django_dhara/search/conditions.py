@@ -102,9 +102,10 @@ def conditions(search: Search, alias: str, now: datetime) -> Q:
         return ~condition if term.negated else condition
 
     def match_phrase(terms: Sequence[Term]) -> Q:
-        """`ship Ann Lee` is three terms, or the term `ship` and the value "Ann Lee", or a single value."""
-        joined = [[_join(terms)], [terms[0], _join(terms[1:])]] if terms[1:] else []
-        return reduce(or_, (reduce(and_, map(match_term, each)) for each in [terms, *joined[: len(terms) - 1]]))
+        """`ship Ann Lee` is three terms, a single value, or a value with one term before or after it."""
+        readings = [terms, [_join(terms)]] if terms[1:] else [terms]
+        readings += [[terms[0], _join(terms[1:])], [_join(terms[:-1]), terms[-1]]] if terms[2:] else []
+        return reduce(or_, (reduce(and_, map(match_term, each)) for each in readings))
 
     return reduce(and_, map(match_phrase, _split_phrases(search.terms)), Q())
 

@@ -20,14 +20,22 @@ from tests.app.jobs import part, split
 from tests.app.limited import PDF, render
 from tests.app.tasks import add
 from tests.support import admin_limits
-from tests.support.admin import LIST, a_client, a_worker, act, messages, shown
+from tests.support.admin import (
+    LIST,
+    a_client,
+    a_worker,
+    act,
+    messages,
+    no_timeouts,  # noqa: F401
+    shown,
+)
 from tests.support.breakers import CRM, an_open_key, push_order
 from tests.support.flows import claim, end, states
 from tests.support.html_forms import press
 from tests.support.limits import here, taken
 from tests.support.rows import a_task, ago, everything
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits")]
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits", "no_timeouts")]
 
 SCHEDULES = "/admin/dhara/schedule/"
 
@@ -138,7 +146,7 @@ def test_tasks_that_would_be_canceled_again_are_not_retried(client, way):
 
 def test_draining_counts_the_running_tasks(client):
     a_task(State.RUNNING), a_task(State.RUNNING)
-    assert "2 tasks are running." in shown(client.post(f"/admin/dhara/worker/{a_worker().pk}/drain/"))
+    assert "2 tasks are running." in shown(client.post(f"/admin/dhara/worker/{a_worker(lease_seconds=3600).pk}/drain/"))
 
 
 def test_running_a_unique_schedule_says_that_nothing_was_added(client):
@@ -237,7 +245,7 @@ def test_an_action_on_all_rows_refuses_an_invalid_filter(client):
 def test_a_copy_counts_the_tasks_that_will_wait_for_it(client):
     part.using(after=(first := part.enqueue())).enqueue()
     end(claim(), "discard")
-    assert "1 waiting task will go on when the new task has succeeded." in shown(ask(client, "copy", first))
+    assert "1 task that waits for the original will wait for the new task instead." in shown(ask(client, "copy", first))
 
 
 @pytest.mark.parametrize(
@@ -245,7 +253,7 @@ def test_a_copy_counts_the_tasks_that_will_wait_for_it(client):
 )
 def test_the_overview_reports_a_queue_whose_only_tasks_were_rescued_from_its_dead_worker(client, others, problem):
     if others:
-        a_worker(queues=others)
+        a_worker(queues=others, lease_seconds=3600)
     for _ in range(2):
         a_task(queue="solo", lost=1, run_at=ago(60))
     assert f"{problem}, and 2 tasks are ready." in shown(client.get("/admin/dhara/")).replace("\u2068", "").replace(

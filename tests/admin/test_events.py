@@ -1,6 +1,7 @@
 """The admin's pages of events: topics, subscribers, what came of each event, and the replay."""
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -224,6 +225,13 @@ def test_a_replay_that_fails_midway_reports_and_logs_what_it_has_sent(late, clie
     assert f"The event {last.pk} was published at" in told
     assert LogEntry.objects.get().change_message.endswith("Then it failed with ArgumentsError.")
     assert Task.objects.count() == 2
+
+
+def test_a_replay_does_not_show_the_text_of_a_projects_error(late, client, monkeypatch, caplog):
+    monkeypatch.setattr(topics, "_deliver", Mock(side_effect=ValueError("password=hunter2")))
+    told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
+    assert told == ["0 events sent. The others were not sent: ValueError."]
+    assert "Could not replay all events of order.placed" in caplog.text
 
 
 def test_a_subscriber_that_has_all_events_is_told_so(late, client):

@@ -15,7 +15,7 @@ from django.urls import resolve, reverse
 
 from django_dhara import stats
 from django_dhara.admin.registration import PAGES
-from django_dhara.admin.task_list import change_list, filters
+from django_dhara.admin.task_list import change_list
 from django_dhara.admin_urls import AdminUrls
 from django_dhara.models import CollectedCall, Link, RunLog, Task
 from django_dhara.search import results, sources
@@ -23,31 +23,25 @@ from django_dhara.states import RESOLVED
 from django_dhara.stats.catalog import TYPES
 from tests.browser.office import _warehouse, office  # noqa: F401
 from tests.browser.pages import examples, pages  # noqa: F401
-from tests.support.admin import a_client, a_worker, shown
+from tests.support.admin import (
+    a_client,
+    a_worker,
+    no_timeouts,  # noqa: F401
+    shown,
+)
 from tests.support.browser_fleet import fleet  # noqa: F401
 from tests.support.minutes import a_minute
 from tests.support.rows import ago, ahead, an_attempt
 from tests.support.search import put
 from tests.support.waits import a_waiting_task
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock", "_no_timeouts")]
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("frozen_clock", "no_timeouts")]
 
 OVERVIEW = "/admin/dhara/"
 CHARGE, SYNC, NOISE = "shop.charge", "shop.sync", "shop.noise"
 #: The most rows that a search reads here, and the number of newer tasks of each state in front of the others.
 SCAN_LIMIT, BACKLOG = 60, 90
 DAY = 86_400
-
-
-@pytest.fixture
-def _no_timeouts(monkeypatch):
-    for module in (results, sources):
-        monkeypatch.setattr(module, "TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(filters, "COUNT_SECONDS", 60)
-    monkeypatch.setattr("django_dhara.admin.readonly.TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr("django_dhara.admin.dead_letters.grouping.TIMEOUT_SECONDS", 60)
-    for name in ("aggregates", "current", "warned", "limits"):
-        monkeypatch.setattr(f"django_dhara.stats.{name}.LIMIT_SECONDS", 60)
 
 
 def links_of(response, url):

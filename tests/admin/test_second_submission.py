@@ -11,6 +11,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.admin.utils import quote
 from django.db import connection, connections
 from django.test import Client
+from psycopg import IsolationLevel
 
 from django_dhara import cancel, chain, every, limits, pause, publish, schedules
 from django_dhara.access import tokens
@@ -265,7 +266,7 @@ def test_a_submission_that_changed_nothing_is_not_recorded_and_can_be_sent_again
     assert "is paused" in messages(press.send(client))[0]
 
 
-def test_old_submissions_are_deleted_by_the_next_one(client):
+def test_old_submissions_are_deleted_by_the_next_one(transactional_db, client):
     for age in (8, 6, 0):
         SCENARIOS["task run"](client).send(client)
         Submission.objects.filter(created_at__gt=ago(3600)).update(created_at=ago(age * 86_400))
@@ -274,6 +275,16 @@ def test_old_submissions_are_deleted_by_the_next_one(client):
 
 @pytest.mark.quick
 def test_a_request_that_arrives_during_the_first_waits_for_its_result(transactional_db, client, monkeypatch):
+    assert send_at_once(client, monkeypatch) == [f"{REPEATED}Schedule mine was saved."]
+
+
+def test_under_repeatable_read_it_only_learns_that_it_is_the_second(transactional_db, client, monkeypatch, request):
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "isolation_level", IsolationLevel.REPEATABLE_READ)
+    connection.close(), request.addfinalizer(connection.close)
+    assert send_at_once(client, monkeypatch) == ["You have already sent this form. Reload this page to see the result."]
+
+
+def send_at_once(client, monkeypatch):
     press, has_begun, write = SCENARIOS["schedule add"](client), Flag(), audit.write
 
     def write_when_the_second_waits(*args):
@@ -294,8 +305,9 @@ def test_a_request_that_arrives_during_the_first_waits_for_its_result(transactio
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(send)
         until(has_begun.is_set)
-        assert messages(press.send(client)) == [f"{REPEATED}Schedule mine was saved."]
+        told = messages(press.send(client))
     assert (first.result(), Schedule.objects.count()) == (302, 1)
+    return told
 
 
 @pytest.mark.parametrize("name", ["task run", "event replay"])

@@ -13,13 +13,21 @@ from tests.app.backfills import ROWS, taking_tokens
 from tests.app.jobs import part, split
 from tests.app.limited import LEDGER, book
 from tests.support import admin_limits
-from tests.support.admin import LIST, a_client, a_worker, page_of, queries, shown
+from tests.support.admin import (
+    LIST,
+    a_client,
+    a_worker,
+    no_timeouts,  # noqa: F401
+    page_of,
+    queries,
+    shown,
+)
 from tests.support.breakers import HOOKS, an_open_key
 from tests.support.flows import claim, end
 from tests.support.minutes import a_minute
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, an_attempt
 
-pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
+pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("no_timeouts")]
 
 QUEUES, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
 NO_WORKER = "Start one with “manage.py dhara_worker”."

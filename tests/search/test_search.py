@@ -522,6 +522,7 @@ def test_a_queue_with_special_characters_is_found_by_its_name(db):
         ("+49 170 1234", "+49 170 1234"),
         ("030 12 12", "030 12 12"),
         ("add Ann Lee", "Ann Lee"),
+        ("Ann Lee add", "Ann Lee"),
         ("name=Ann Lee state:pending", "Ann Lee"),
     ],
 )

@@ -13,6 +13,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
+from django_dhara.database import sql
 from django_dhara.models import Worker
 from tests.support.rows import WORKER
 
@@ -95,6 +96,17 @@ def second_database(transactional_db, settings):
     del connections["queue"], connections.settings["queue"]
     with connection.cursor() as cursor:
         cursor.execute("DROP SCHEMA second CASCADE")
+
+
+@pytest.fixture
+def no_timeouts(monkeypatch):
+    """Keeps a busy machine from leaving out a part of a page."""
+    set_local = sql._set_local
+
+    def with_a_minute(alias, values, *args):
+        return set_local(alias, {**values, "statement_timeout": "60s"}, *args)
+
+    monkeypatch.setattr(sql, "_set_local", with_a_minute)
 
 
 GROUP = "/admin/dhara/task/dead/group/"

@@ -163,7 +163,7 @@ class Action:
 
 def _repeat(reply: Mapping[str, str] | None) -> Result:
     if reply is None:
-        return Result(_("You have already sent this form, and it has not finished. Reload this page for the result."))
+        return Result(_("You have already sent this form. Reload this page to see the result."))
     text = _("You have already sent this form, so it was not repeated. The result was: {}")
     return Result(format_html(text, SafeString(reply["message"])), url=reply["url"])
 

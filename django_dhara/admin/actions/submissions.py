@@ -15,7 +15,8 @@ from itertools import count
 from typing import Any
 from uuid import UUID
 
-from django.db import connections, transaction
+from django.db import IntegrityError, connections, transaction
+from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest
 from django.utils.crypto import salted_hmac
@@ -79,15 +80,22 @@ def claim(database: str, key: UUID | None, *, is_atomic: bool) -> Iterator[Claim
     rows = Submission.objects.using(database)
     is_atomic &= bool(database)
     with transaction.atomic(using=database) if is_atomic else nullcontext():
-        row, is_new = rows.get_or_create(pk=key) if key else (None, True)
-        own = Claim(is_first=is_new, reply=row and row.reply)
+        own = _insert(rows, key) if key else Claim(is_first=True, reply=None)
         try:
             yield own
         finally:
             if is_atomic and not own.reply:
                 transaction.set_rollback(True, using=database)
-            elif key and is_new and not own.reply:
+            elif key and own.is_first and not own.reply:
                 rows.filter(pk=key).delete()
-        if key and is_new and own.reply:
+        if key and own.is_first and own.reply:
             rows.filter(pk=key).update(reply=own.reply)
-            rows.filter(created_at__lt=Now() - KEEP).delete()
+            transaction.on_commit(lambda: rows.filter(created_at__lt=Now() - KEEP).delete(), database, robust=True)
+
+
+def _insert(rows: QuerySet[Submission], key: UUID) -> Claim:
+    try:
+        row, is_new = rows.get_or_create(pk=key)
+    except IntegrityError:  # under REPEATABLE READ, the first request's row is not visible
+        return Claim(is_first=False, reply=None)
+    return Claim(is_new, row.reply)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import cached_property
@@ -18,6 +19,8 @@ from django_dhara.admin.actions.action import Action, Refusal, Result
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS
 from django_dhara.admin.text import format_name, format_number, visible
+from django_dhara.compat import InvalidTask
+from django_dhara.errors import DharaError
 from django_dhara.events import topics
 from django_dhara.models import Event
 from django_dhara.tasks import registry
@@ -126,9 +129,12 @@ class Replay(Action):
                 "committed. Try again after that transaction ends."
             )
             return Result(message)
-        except Exception as error:  # noqa: BLE001 - routers and hooks are user code, and earlier batches have committed
-            cause = visible(" ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())]))
-            failure = " " + _("The others were not sent: %s") % cause
+        except Exception as error:  # routers and hooks are user code, and earlier batches have committed
+            logging.getLogger("django.request").exception("Could not replay all events of %s", name)
+            # Only Dhara's own errors are known to hide secrets.
+            text = f": {error}" if isinstance(error, DharaError | InvalidTask) else "."
+            cause = " ".join([f"{type(error).__name__}{text}", *getattr(error, "__notes__", ())])
+            failure = " " + _("The others were not sent: %s") % visible(cause)
             logged_failure = f" Then it failed with {type(error).__name__}."
         message = ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
         entry = audit.Entry(Event, unquote(self.object_id), name, f"Sent {count} events to {path}.{logged_failure}")

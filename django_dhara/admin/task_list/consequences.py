@@ -58,8 +58,8 @@ _CONSEQUENCES = {
     ),
 }
 _WAIT_FOR_COPY = ngettext_lazy(
-    "%(count)s waiting task will go on when the new task has succeeded.",
-    "%(count)s waiting tasks will go on when the new task has succeeded.",
+    "%(count)s task that waits for the original will wait for the new task instead.",
+    "%(count)s tasks that wait for the original will wait for the new task instead.",
     "count",
 )
 
