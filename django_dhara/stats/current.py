@@ -292,14 +292,15 @@ FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
         SELECT run_at FROM dhara_task WHERE {IN_LINE} AND (backend, queue) = (used.backend, used.queue)
         ORDER BY function, priority LIMIT {DEPTH_LIMIT}) AS few) AS counted
 """
-_FIRST_ROWS = f"""(SELECT backend, queue, state, run_at, {SHOWN_STATE} AS shown FROM dhara_task
+_FIRST_ROWS = f"""(SELECT id, lease, backend, queue, state, run_at, {SHOWN_STATE} AS shown FROM dhara_task
     WHERE {{}} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, {{}} LIMIT {COUNT_LIMIT})"""
+_LOST_AT = "(SELECT max(ended_at) FROM dhara_attempt WHERE task_id = few.id AND lease = few.lease)"
 _IS_DUE_SUSPECT = "WHERE state = 'PENDING' AND run_at <= statement_timestamp()"
 # A limited task that is not due is always in the index of `REJOINED`, where a backlog of new tasks cannot hide it.
 _LATER = f"""/* dhara:stats_later */
 SELECT backend, queue, state, shown, count(*), min(run_at) FILTER (WHERE shown = 'RETRYING'),
        sum(count(*)) OVER () >= {COUNT_LIMIT},
-       count(*) FILTER ({_IS_DUE_SUSPECT}), min(run_at) FILTER ({_IS_DUE_SUSPECT})
+       count(*) FILTER ({_IS_DUE_SUSPECT}), min(greatest(run_at, {_LOST_AT})) FILTER ({_IS_DUE_SUSPECT})
 FROM ({_FIRST_ROWS.format(REJOINED, FIRST_KEY)} UNION ALL {_FIRST_ROWS.format(SUSPECTED, "priority DESC")}) AS few
 GROUP BY backend, queue, state, shown"""
 _AWAITING = f"""/* dhara:stats_awaiting */

@@ -563,8 +563,8 @@ class Worker:
     def rescued(self, rescued: list[RescuedTask]) -> None:
         """Record statistics and send signals for the tasks that this process's reaper has rescued."""
         for task in rescued:
-            outcome = "dead" if task.state is State.DEAD else "lost"
-            self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, outcome))
+            for outcome in ("lost", "dead") if task.state is State.DEAD else ("lost",):
+                self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, outcome))
             counters.RESCUED.add(self.wanted.backend, task.queue)
         self._runs.run_on_signal_thread(
             *announcements.rescued_task_signals(type(self.backend), self.options.database, rescued)

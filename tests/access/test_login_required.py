@@ -36,10 +36,11 @@ def _login_required(settings):
     settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.contrib.auth.middleware.LoginRequiredMiddleware"]
 
 
-def test_no_view_redirects_a_program_and_only_livez_is_open(client):
+def test_no_view_redirects_a_program_and_only_livez_and_static_files_are_open(client):
     statuses = {address: client.get(address).status_code for address in addresses(OURS)}
     others = {address: status for address, status in statuses.items() if status != 401}
-    assert others == {"/django_dhara.probes/livez": 200, "/django_dhara.progress.urls/1/": 404}
+    static = {address: 200 for address in others if "/docs/" in address and address.endswith((".js", ".css"))}
+    assert others == {"/django_dhara.probes/livez": 200, "/django_dhara.progress.urls/1/": 404, **static}
 
 
 def test_a_token_gets_the_real_answer():

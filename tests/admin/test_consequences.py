@@ -8,10 +8,10 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 
-from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, task
+from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, stats, task
 from django_dhara.database.sql import TooSlow
 from django_dhara.limits import rules
-from django_dhara.models import BulkChange, Schedule, Task
+from django_dhara.models import Attempt, BulkChange, Schedule, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse
 from django_dhara.states import State
@@ -33,7 +33,7 @@ from tests.support.breakers import CRM, an_open_key, push_order
 from tests.support.flows import claim, end, states
 from tests.support.html_forms import press
 from tests.support.limits import here, taken
-from tests.support.rows import a_task, ago, everything
+from tests.support.rows import a_task, ago, an_attempt, everything
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("commits", "no_timeouts")]
 
@@ -259,3 +259,9 @@ def test_the_overview_reports_a_queue_whose_only_tasks_were_rescued_from_its_dea
     assert f"{problem}, and 2 tasks are ready." in shown(client.get("/admin/dhara/")).replace("\u2068", "").replace(
         "\u2069", ""
     )
+
+
+def test_such_a_queue_has_waited_only_since_the_rescue():
+    an_attempt(a_task(queue="solo", lost=1, lease=1, run_at=ago(3600)), lease=1, ended_at=ago(40))
+    [queue] = stats.waiting("default", None)
+    assert queue.suspects_since == Attempt.objects.get().ended_at

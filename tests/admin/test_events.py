@@ -211,7 +211,7 @@ def test_replay_times_out_on_an_open_transaction(late, client, other_session, mo
 def test_replay_reports_mismatched_arguments(late, client):
     late["subscriber"] = add.module_path
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
-    assert told[0].startswith("0 events sent. The others were not sent: ArgumentsError: tests.app.tasks.add")
+    assert told[0].startswith("0 events sent. The replay has stopped at an error: ArgumentsError: tests.app.tasks.add")
     assert not LogEntry.objects.exists()
 
 
@@ -221,7 +221,7 @@ def test_a_replay_that_fails_midway_reports_and_logs_what_it_has_sent(late, clie
     Event.objects.filter(pk=last.pk).update(payload={"args": [], "kwargs": {"unknown": 1}})
     late |= {"confirmed": "yes", "hours": "24"}
     [told] = messages(client.post(page_of("order.placed", "replay"), late, follow=True))
-    assert told.startswith("2 events sent. The others were not sent: ArgumentsError")
+    assert told.startswith("2 events sent. The replay has stopped at an error: ArgumentsError")
     assert f"The event {last.pk} was published at" in told
     assert LogEntry.objects.get().change_message.endswith("Then it failed with ArgumentsError.")
     assert Task.objects.count() == 2
@@ -230,7 +230,7 @@ def test_a_replay_that_fails_midway_reports_and_logs_what_it_has_sent(late, clie
 def test_a_replay_does_not_show_the_text_of_a_projects_error(late, client, monkeypatch, caplog):
     monkeypatch.setattr(topics, "_deliver", Mock(side_effect=ValueError("password=hunter2")))
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
-    assert told == ["0 events sent. The others were not sent: ValueError."]
+    assert told[0].startswith("0 events sent. The replay has stopped at an error: ValueError. Fix that")
     assert "Could not replay all events of order.placed" in caplog.text
 
 

@@ -134,7 +134,10 @@ class Replay(Action):
             # Only Dhara's own errors are known to hide secrets.
             text = f": {error}" if isinstance(error, DharaError | InvalidTask) else "."
             cause = " ".join([f"{type(error).__name__}{text}", *getattr(error, "__notes__", ())])
-            failure = " " + _("The others were not sent: %s") % visible(cause)
+            advice = _(
+                "The replay has stopped at an error: %s Fix that and send again, or choose a shorter time range."
+            )
+            failure = f" {advice % visible(cause)}"
             logged_failure = f" Then it failed with {type(error).__name__}."
         message = ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
         entry = audit.Entry(Event, unquote(self.object_id), name, f"Sent {count} events to {path}.{logged_failure}")
