@@ -4,7 +4,7 @@ metadata:
   name: shop-worker
   labels: {app.kubernetes.io/name: shop, app.kubernetes.io/component: worker}
 spec:
-  replicas: 2
+  # No `replicas`: each deploy would undo the scaling of KEDA. Without KEDA, use `kubectl scale`.
   selector:
     matchLabels: {app.kubernetes.io/name: shop, app.kubernetes.io/component: worker}
   strategy:

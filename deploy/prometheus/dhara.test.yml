@@ -192,3 +192,34 @@ tests:
       - expr: count by (alertname) (ALERTS{alertname="DharaQueuePaused", alertstate="firing"})
         eval_time: 71m
         exp_samples: [{labels: '{alertname="DharaQueuePaused"}', value: 1}]
+  - name: an open breaker alerts once for all pods, but once for each environment
+    interval: 1m
+    input_series:
+      - {series: 'dhara_breaker_open_seconds{namespace="a", pod="web-1", backend="default", limit="crm"}', values: "600x3"}
+      - {series: 'dhara_breaker_open_seconds{namespace="a", pod="web-2", backend="default", limit="crm"}', values: "600x3"}
+      - {series: 'dhara_breaker_open_seconds{namespace="b", pod="web-3", backend="default", limit="crm"}', values: "600x3"}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="DharaBreakerOpen"})
+        eval_time: 2m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}, {labels: '{namespace="b"}', value: 1}]
+  - name: tasks that keep failing, and an unhealthy worker
+    interval: 1m
+    input_series:
+      - {series: 'dhara_tasks_failing{pod="web-1", backend="default", function="shop.ship"}', values: "3x10"}
+      - {series: 'dhara_worker_healthy{instance="w-1"}', values: "1x4 0x6"}
+    alert_rule_test:
+      - {alertname: DharaWorkerUnhealthy, eval_time: 6m}
+      - alertname: DharaWorkerUnhealthy
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: w-1}
+            exp_annotations:
+              summary: "A worker on w-1 is unhealthy"
+              description: "It claims no tasks. Its log and its page in the admin give the reason."
+      - alertname: DharaTasksKeepFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, backend: default, function: shop.ship}
+            exp_annotations:
+              summary: "3 tasks of shop.ship keep failing"
+              description: "They are retried until their attempts are used up. The admin's overview names the error."

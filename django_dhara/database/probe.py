@@ -19,8 +19,12 @@ TIMEOUT_SECONDS = 5.0
 #: The classes of SQLSTATE that can mean a useless connection: connection, transaction state, login, resources and
 #: shutdown. With any other, a working connection has rejected one statement.
 _CONNECTION_STATES = ("08", "25", "28", "53", "57P")
-#: How PostgreSQL and PgBouncer refuse a connection at a limit. A refusal has no SQLSTATE.
-LIMIT_MESSAGE = re.compile("too many (connections|clients)|remaining connection slots|no more connections allowed")
+#: How PostgreSQL, PgBouncer and Supavisor refuse a connection at a limit. A refusal has no SQLSTATE.
+LIMIT_MESSAGE = re.compile(
+    "too many (connections|clients)|remaining connection slots|no more connections allowed|client connections exceeded"
+    "|max client(s| connections) reached",
+    re.IGNORECASE,
+)
 
 
 def find_failed_databases(error: BaseException) -> frozenset[str]:

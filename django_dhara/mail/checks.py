@@ -20,6 +20,7 @@ _HINT = "See docs/howto/email.md."
 def install() -> None:
     """Register the checks, and make task discovery include the mail tasks if the project uses them."""
     register(check_email)
+    register(check_delivery, deploy=True)
     with suppress(ImproperlyConfigured):  # dhara.E002 reports that there is no tasks API
         from django_dhara.tasks import registry
 
@@ -52,6 +53,15 @@ def check_email(app_configs: object = None, **kwargs: object) -> Iterator[CheckM
             hint="Remove it. A mailer's 'using' option specifies the alias that delivers its messages.",
             id="dhara.W021",
         )
+
+
+def check_delivery(app_configs: object = None, **kwargs: object) -> Iterator[CheckMessage]:
+    """Apply Django's check for development backends to the mailer that we wrap, since Django sees only ours."""
+    alias, mailers = options.default_mailer(), options.mailer_settings() or {}
+    path = mailers[alias].get("BACKEND", "") if isinstance(alias, str) and alias in mailers.keys() - {"default"} else ""
+    if path.startswith("django.core.mail.backends.") and path != options.SMTP_BACKEND:
+        message = f"The default mailer queues its messages for MAILERS[{alias!r}], which does not send them ({path})."
+        yield Error(message, hint="Use a backend that delivers mail, such as the SMTP backend.", id="mail.E001")
 
 
 def _check_mailer(alias: str | None, mailer_options: Mapping[str, Any]) -> Iterator[CheckMessage]:

@@ -121,7 +121,8 @@ def add(
 
     `read` parses the value, whether it comes from the command line or from the environment.
     """
-    if value := conf.get_env(variable):
+    # For a Service such as "dhara-metrics", Kubernetes sets DHARA_METRICS_PORT to its address in all pods.
+    if (value := conf.get_env(variable)) and not (variable.endswith("_PORT") and value.startswith("tcp://")):
         try:
             options["default"] = read(value)
         except argparse.ArgumentTypeError as error:

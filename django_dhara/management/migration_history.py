@@ -136,6 +136,13 @@ class History:
         stored_rows = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
         self._stored = {MigrationName(row.app, row.name): row for row in stored_rows}
         self._get_digest = cache(_read_digest)
+        self._replaced |= set() if self._stored else self._find_squashed_earlier()
+
+    def _find_squashed_earlier(self) -> set[MigrationName]:
+        """Return the rows without a file that an app has outlived, as after a squash from before our first run."""
+        last_ids = {name.app: row_id for name, row_id in self.applied.items() if name in self.files}
+        gone = self.applied.keys() - self.files
+        return {name for name in gone if self.applied[name] < last_ids.get(name.app, 0)}
 
     @property
     def changed(self) -> list[MigrationName]:

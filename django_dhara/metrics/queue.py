@@ -28,6 +28,7 @@ from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import current, schedules, survey
+from django_dhara.stats.failures import read_lasting_failures
 from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.steps import waiting
 from django_dhara.telemetry import counters, log_lines
@@ -174,8 +175,13 @@ class Scrape:
                 self._values[name][backend.alias, *labels] = value
 
     def _collect_waits(self, backend: DharaBackend) -> None:
+        """Count the durable tasks that wait, and the tasks that keep waiting for a retry."""
         with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off") as execute:
             counts = waiting.count_by_kind(execute, backend.alias, most=MAX_WAITING)
+            groups = read_lasting_failures(execute, backend.alias, backend.settings.report_after_failures)
+        failing = self._values["dhara_tasks_failing"]
+        for group in groups:
+            failing[backend.alias, group.function] = failing.get((backend.alias, group.function), 0) + group.number
         for kind, number in counts.items():
             self._values["dhara_tasks_waiting"][backend.alias, kind.lower()] = number
 
@@ -218,6 +224,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
         f"Tasks by status, capped at {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
         ("backend", "status"),
     ),
+    "dhara_tasks_failing": ("Unfinished tasks that keep failing, if there are any.", ("backend", "function")),
     "dhara_tasks_waiting": (
         f"Durable tasks by what they wait for (a message, a sleep or a call), capped at {MAX_WAITING} per kind.",
         ("backend", "kind"),

@@ -480,14 +480,15 @@ class SnapshotHolder(NamedTuple):
 #: transactions.
 HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
 
-#: Selects everything that holds a snapshot. PostgreSQL hides the transactions of other roles unless the current user
-#: has the pg_read_all_stats role.
+#: Selects everything that holds a snapshot. Without the role pg_read_all_stats, the sessions of other roles have no
+#: start time and no type. Autovacuum is then the one without a user.
 SNAPSHOTS = """
     SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text AS owner, pid,
            xact_start AS since, greatest(age(backend_xmin), age(backend_xid)) AS transactions, state
     FROM pg_stat_activity
     WHERE (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND pid <> pg_backend_pid() AND leader_pid IS NULL
-      AND backend_type NOT LIKE 'autovacuum%%' AND (datname = current_database() OR datname IS NULL)
+      AND coalesce(backend_type NOT LIKE 'autovacuum%%', usename IS NOT NULL)
+      AND (datname = current_database() OR datname IS NULL)
     UNION ALL
     SELECT 'prepared', gid, owner::text, NULL, prepared, age(transaction), NULL
     FROM pg_prepared_xacts WHERE database = current_database()
@@ -518,7 +519,7 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 
 
 def hides_sessions(alias: str) -> bool:
-    """Return whether there are sessions in this database whose snapshots `find_snapshot_holders` cannot see.
+    """Return whether there are sessions in this database whose snapshots have no visible start time.
 
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.

@@ -136,7 +136,6 @@ def scan(execute: Execute, previous: Survey | None) -> tuple[str, float]:
     return result, seconds
 
 
-#: Unlike `current.SNAPSHOTS`, this includes the sessions of other roles, whose times PostgreSQL hides.
 _OLDEST_SNAPSHOT = """/* dhara:oldest_snapshot */
 SELECT greatest((SELECT max(greatest(age(backend_xmin), age(backend_xid))) FROM pg_stat_activity),
                 (SELECT max(age(transaction)) FROM pg_prepared_xacts),

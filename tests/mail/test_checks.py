@@ -45,3 +45,11 @@ def test_email_backend_works_with_every_version_of_django(db, configure):
     assert list(check_email()) == []
     send()
     assert run_once().state == "COMPLETED"
+
+
+@pytest.mark.skipif(not HAS_MAILERS, reason="needs Django 6.1 or later")
+@pytest.mark.parametrize(("name", "count"), [("console", 1), ("smtp", 0)])
+def test_the_deploy_check_for_a_development_backend_sees_the_wrapped_mailer(configure, name, count):
+    configure(wrapped=f"django.core.mail.backends.{name}.EmailBackend")
+    assert [error.id for error in run_checks(include_deployment_checks=True)].count("mail.E001") == count
+    assert "mail.E001" not in [error.id for error in run_checks()]

@@ -419,3 +419,9 @@ def test_without_prometheus_client_one_line_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     with pytest.raises(Exception, match="pip install prometheus-client"):
         importlib.import_module("django_dhara.metrics.urls")
+
+
+def test_tasks_that_keep_failing_are_counted_by_function(look):
+    for error, failures in ("x.A", 15), ("x.B", 15), ("x.A", 1):
+        a_task(failures=failures, error_class=error, error_fingerprint="f00", started_at=ago(600))
+    assert [value for key, value in told(look).items() if key[0] == "dhara_tasks_failing"] == [2]

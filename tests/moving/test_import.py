@@ -88,6 +88,7 @@ def test_a_row_moves_once_even_if_its_task_was_pruned(theirs):
         ({"args": '{"cc": 1}'}, "unexpected keyword argument 'cc'"),
         ({"args": "[1]"}, "they must be a list and a dict"),
         ({"queue_name": "a,b"}, "must not contain a comma"),
+        ({"task_name": "django.core.management.call_command"}, "django_dhara.command(NAME)"),
         ({"task_name": "os.getcwd"}, "No task is called os.getcwd"),
         ({"task_name": "two\nlines"}, "No task is called two\\nlines."),
         ({"scheduled_at": "3000-01-01"}, "within the next 100 years"),

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from django.core.management import load_command_class
 
 from django_dhara import Limit, Rate, limits, pause, task
 from django_dhara.conf import Options
@@ -101,6 +102,7 @@ def test_the_keda_manifests_use_only_known_fields():
     for path in DEPLOY.glob("kubernetes/keda-*.yaml"):
         scaled, worker = documents(path)[0], documents(DEPLOY / "kubernetes/worker.yaml")[0]
         assert scaled["spec"]["scaleTargetRef"]["name"] == worker["metadata"]["name"]
+        assert "replicas" not in worker["spec"], "each deploy would undo the scaling"
         [trigger] = scaled["spec"]["triggers"]
         assert trigger["metadata"].keys() == known[trigger["type"]]
         assert all(isinstance(value, str) for value in trigger["metadata"].values())
@@ -376,3 +378,19 @@ def test_a_worker_runs_behind_pgbouncer_with_the_example_config(crew, database, 
     until(lambda: database.states(task) == ["COMPLETED"])  # long before a poll
     assert "LISTEN receives no notifications" not in worker.log
     assert worker.stop() == 0
+
+
+def test_the_manuals_scrape_job_sends_its_token_over_https(tmp_path):
+    [text] = re.findall(
+        r"```yaml\n(scrape_configs.*?)```", (DEPLOY / "../docs/howto/monitoring.md").read_text(), re.DOTALL
+    )
+    (tmp_path / "prometheus.yml").write_text(text)
+    says(tool("promtool"), "check", "config", "--syntax-only", tmp_path / "prometheus.yml")
+    jobs = documents(tmp_path / "prometheus.yml")[0]["scrape_configs"]
+    assert [job.get("scheme") for job in jobs if "authorization" in job] == ["https"]
+
+
+def test_the_variable_that_kubernetes_sets_for_a_service_is_not_taken_for_a_port(monkeypatch):
+    monkeypatch.setenv("DHARA_METRICS_PORT", "tcp://10.96.0.7:9401")
+    parser = load_command_class("django_dhara", "dhara_worker").create_parser("manage.py", "dhara_worker")
+    assert parser.parse_args([]).metrics_port is None

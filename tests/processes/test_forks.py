@@ -219,9 +219,10 @@ def report():
         ("import socket\nends = socket.socketpair()", "a connection to a local socket"),
         ("import tempfile\nscratch = tempfile.TemporaryFile()", "the open file /"),
         (C_THREAD.format("pool-1"), "a library's threads named 'pool'"),
+        (C_THREAD.format("grpc_global_tim"), "use its HTTP exporter instead"),
         (C_THREAD.partition("assert libc.pthread_setname_np")[0], "a C library's unnamed threads"),
     ],
-    ids=["thread", "socket", "file", "thread of a library", "unnamed thread"],
+    ids=["thread", "socket", "file", "thread of a library", "gRPC", "unnamed thread"],
 )
 def test_children_are_new_interpreters_if_forks_would_not_be_safe(probe, setup, reason):
     assert probe("LOADED_IN == os.getpid(), FROM_SCRIPT", setup) == [[True, True]] * 2

@@ -523,6 +523,19 @@ def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, ses
     session.connection.execute("ROLLBACK")
 
 
+def test_the_old_snapshot_of_another_role_is_found_by_its_age_in_transactions(
+    a_role_that_sees_only_itself, other_session, monkeypatch
+):
+    monkeypatch.setattr(present, "_SNAPSHOT_HOLDERS", present._SNAPSHOT_HOLDERS.replace("> 200000", ">= 0"))
+    with other_session.cursor() as cursor:
+        cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        [[pid]] = cursor.execute("SELECT pg_backend_pid()")
+        with a_role_that_sees_only_itself():
+            holders = stats.find_snapshot_holders("default")
+        cursor.execute("ROLLBACK")
+    assert (pid, None) in [(holder.pid, holder.since) for holder in holders]
+
+
 def test_the_overview_flags_that_sessions_may_be_hidden(a_role_that_sees_only_itself, other_session):
     other_session.ensure_connection()
     assert not stats.overview("default", None, stats.RANGES["5m"]).hides_sessions

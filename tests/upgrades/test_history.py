@@ -168,6 +168,23 @@ def test_a_squash_on_an_empty_database_is_understood(garden, database):
     garden.run("--check")
 
 
+@pytest.mark.parametrize("has_table", [True, False])
+def test_the_first_run_accepts_a_squash_that_was_finished_earlier(planted, database, has_table):
+    database.rows("DELETE FROM django_migrations WHERE app = 'garden'")
+    for name in (*(f"00{number}_old" for number in range(10, 35)), "0001_initial", "0002_size"):
+        database.rows(f"INSERT INTO django_migrations (app, name, applied) VALUES ('garden', '{name}', now())")
+    line = only_line(planted.run(code=1))
+    assert ("and 20 more. Nothing was changed." in line, " ... " in line) == (True, False)
+    if has_table:
+        database.rows("DELETE FROM dhara_migration")
+    else:
+        database.rows("DELETE FROM django_migrations WHERE app = 'dhara'")
+        for (table,) in database.rows("SELECT tablename FROM pg_tables WHERE starts_with(tablename, 'dhara_')"):
+            database.rows(f"DROP TABLE {table} CASCADE")
+    assert "Applying garden.0003_name... OK" in planted.run()
+    planted.run("--check")
+
+
 def test_migrations_of_an_app_that_left_the_project_are_not_missing(planted, database):
     database.rows("INSERT INTO django_migrations (app, name, applied) VALUES ('pond', '0001_initial', now())")
     planted.run("--check", code=1)  # 0003_name is not applied yet

@@ -5,6 +5,7 @@ from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import psycopg
 import pytest
 from django.db import IntegrityError, OperationalError
 from psycopg.errors import AdminShutdown, DeadlockDetected
@@ -193,3 +194,15 @@ def test_a_worker_gives_up_one_slot_at_a_time_for_its_alerts(bench):
 
     assert [ask(0, 3), ask(10, 3), ask(0.5, 2), ask(1, 2), ask(10, 1)] == [2, 2, 2, 1, 1]
     assert bench.threads == []  # no probe takes the connection
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "client connections exceeded (max_db_client_connections)",
+        "(EMAXCONNSESSION) max clients reached in session mode - max clients are limited to pool_size: 15",
+        "Max client connections reached",
+    ],
+)
+def test_a_poolers_limit_is_recognized(message):
+    assert probe.is_at_limit(psycopg.OperationalError(f"connection failed: FATAL:  {message}"))

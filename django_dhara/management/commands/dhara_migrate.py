@@ -203,6 +203,8 @@ def _check_option_conflicts(options: dict[str, Any]) -> None:
             raise CommandError(f"--check is read-only and checks entire apps, so it cannot be combined with {name}.")
 
 
+#: The number of problems that an error names, so that its advice fits on the line.
+MAX_NAMED = 5
 _NO_TABLE_WARNING = (
     "DATABASES[{alias!r}] has no table dhara_migration, so changes to migration files will not be detected. The "
     "migrations of the app dhara create that table."
@@ -218,7 +220,8 @@ def _advice(history: History, options: dict[str, Any]) -> str:
 
 def _raise_if_problems(problems: list[str], advice: str = "") -> None:
     if problems:
-        raise CommandError(f"{'; '.join(problems)}.{advice}")
+        more = [f"and {len(problems) - MAX_NAMED} more"] if problems[MAX_NAMED:] else []
+        raise CommandError(f"{'; '.join([*problems[:MAX_NAMED], *more])}.{advice}")
 
 
 def _parse_database_alias(raw: str) -> str:

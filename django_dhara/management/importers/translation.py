@@ -64,6 +64,8 @@ def find_task(name: str) -> Task:
     Raises:
         RowNotMovable: there is no such task, or its backend is not a DharaBackend.
     """
+    if name == "django.core.management.call_command":
+        raise RowNotMovable("It calls a management command. Enqueue or schedule django_dhara.command(NAME) instead.")
     try:
         task = registry.resolve(name)
     except UnknownFunction:

@@ -1,7 +1,8 @@
 """Finds out whether a process that has loaded the project can be forked, and separates a fork from that process.
 
 A fork has only the thread that made it, and shares all sockets and open files with its parent. Sentry and OpenTelemetry
-start their threads again by themselves, so only their connections need care. Linux only.
+start their threads again by themselves, so only their connections need care. The threads of gRPC, which one of
+OpenTelemetry's exporters uses, do not survive a fork. Linux only.
 """
 
 from __future__ import annotations
@@ -109,6 +110,8 @@ def _describe_library_threads() -> list[str]:
         os.waitpid(pid, 0)
     inherited = {Path(program).name[:15] for program in (sys.executable, sys.argv[0])}  # by a thread without a name
     names = dict.fromkeys("" if each in inherited else each.rstrip("0123456789-_ ") for each in _library_threads())
+    if any(name.startswith("grpc") for name in names):
+        return ["the threads of gRPC (for OpenTelemetry, use its HTTP exporter instead)"]
     return [f"a library's threads named {name!r}" if name else "a C library's unnamed threads" for name in names]
 
 
