@@ -139,10 +139,18 @@ class History:
         self._replaced |= set() if self._stored else self._find_squashed_earlier()
 
     def _find_squashed_earlier(self) -> set[MigrationName]:
-        """Return the rows without a file that an app has outlived, as after a squash from before our first run."""
-        last_ids = {name.app: row_id for name, row_id in self.applied.items() if name in self.files}
-        gone = self.applied.keys() - self.files
-        return {name for name in gone if self.applied[name] < last_ids.get(name.app, 0)}
+        """Return the rows that a squash has left behind before our first run.
+
+        A squashed migration has the number of the first one that it replaces, and is recorded after all of them.
+        """
+        present = [
+            (name.app, name.name.partition("_")[0], id_) for name, id_ in self.applied.items() if name in self.files
+        ]
+        return {
+            gone
+            for gone in self.applied.keys() - self.files
+            if any(app == gone.app and number <= gone.name and id_ > self.applied[gone] for app, number, id_ in present)
+        }
 
     @property
     def changed(self) -> list[MigrationName]:

@@ -279,7 +279,7 @@ def test_a_scrape_runs_a_bounded_number_of_statements(look, monkeypatch):
         with connection.execute_wrapper(counter := Counter()):
             list(QueueFamilies(checks.get_valid_backends).collect())
         counts.append(counter.statements)
-    assert counts[0] == counts[1] <= few + 8, "five describe the keys, and three look for an outage"
+    assert counts[0] == counts[1] <= few + 11, "five describe the keys, and two parts each look for an outage"
 
 
 class Counter:

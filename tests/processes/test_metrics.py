@@ -294,7 +294,7 @@ def labels(texts):
 
 
 #: The labels that Prometheus adds.
-ADDED = {"instance", "job", "namespace", "pod"}
+ADDED = {"instance", "job", "cluster", "namespace", "pod"}
 
 
 @pytest.mark.versions

@@ -220,8 +220,9 @@ def _advice(history: History, options: dict[str, Any]) -> str:
 
 def _raise_if_problems(problems: list[str], advice: str = "") -> None:
     if problems:
-        more = [f"and {len(problems) - MAX_NAMED} more"] if problems[MAX_NAMED:] else []
-        raise CommandError(f"{'; '.join([*problems[:MAX_NAMED], *more])}.{advice}")
+        if advice and (more := problems[MAX_NAMED:]):
+            problems = [*problems[:MAX_NAMED], f"and {len(more)} more"]
+        raise CommandError(f"{'; '.join(problems)}.{advice}")
 
 
 def _parse_database_alias(raw: str) -> str:
