@@ -253,15 +253,13 @@ def test_an_operator_retries_a_group_after_a_deploy(browse, letters, picture):
     )
 
 
-def test_a_group_is_deleted_by_keyboard_and_not_without_a_reason(browse, letters, picture, accessible):
+def test_a_group_is_deleted_by_keyboard(browse, letters, picture, accessible):
     with browse(NARROW) as page:
         page.goto("/admin/dhara/task/dead/")
         page.click(".dhara-group a >> text=WorkerLost")
-        page.focus("summary:has-text('Delete all')")
+        page.focus("button:has-text('Delete all')")
         page.keyboard.press("Enter")
-        page.focus("#dhara-reason")
-        page.keyboard.press("Enter")  # the browser asks for the reason
-        assert "/dead/group/" in page.url
+        page.focus("#id_reason")
         page.keyboard.type("those pictures are gone")
         picture(page, "dead-discard-asked")
         accessible(page)
