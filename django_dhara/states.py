@@ -205,6 +205,8 @@ class Snoozed:
     has_progressed: bool = field(default=False, compare=False, repr=False)
     #: The task's new limit keys, if it now waits for a rate or no longer does. An empty string means none.
     limit_keys: str | None = field(default=None, repr=False)
+    #: The keys of the task's breakers for which the function's own `Snooze` shows that the service works.
+    passed_breakers: tuple[str, ...] = field(default=(), compare=False, repr=False)
     verb = "snooze"
 
 

@@ -11,11 +11,10 @@ from django.utils import translation
 from django_dhara.database.sql import Execute, array
 from django_dhara.humanize import format_duration
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
-from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.fairness import SCAN_LINES, SLICE
 from django_dhara.limits.keys import Lane, Position, split_key, split_line
-from django_dhara.limits.rules import current_rules
-from django_dhara.models import IN_LINE
+from django_dhara.models import IN_LINE, PAUSED
+from django_dhara.tasks import registry
 
 #: Probes take turns among this many tasks at each end of a line, which is more than a key has probes in a day.
 MAX_TURNS = 300
@@ -53,6 +52,17 @@ class DeadTask(NamedTuple):
     key: str
 
 
+#: Whether the tasks of a line are paused, or have been within the last `seconds`.
+_WAS_PAUSED = f"""(EXISTS (
+        SELECT FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s
+        AND (paused_at IS NOT NULL OR resumed_at > statement_timestamp() - make_interval(secs => seconds)))
+    OR EXISTS (
+        SELECT FROM dhara_override WHERE backend = %(backend)s
+        AND ({PAUSED} OR paused_until > statement_timestamp() - make_interval(secs => seconds))
+        AND (is_function, name, value) IN (
+            SELECT true, unnest(%(function_names)s::text[]), ''
+            UNION ALL SELECT false, split_part(part, E'\\t', 1), unnest(ARRAY['', split_part(part, E'\\t', 2)])
+            FROM unnest(string_to_array(given.line, E'\\n')) AS part)))"""
 #: A failed probe keeps its `run_at`, so a task has been held since that time or since its key opened.
 _GIVE_UP = f"""/* dhara:give_up */
 WITH overdue AS MATERIALIZED (
@@ -66,7 +76,7 @@ WITH overdue AS MATERIALIZED (
               AND greatest(enqueued_at, opened_at) <= statement_timestamp() - make_interval(secs => seconds)
               AND coalesce(id = only_id, true)
         ORDER BY run_at, id LIMIT {BATCH} FOR UPDATE SKIP LOCKED) AS task
-    WHERE opened_at IS NOT NULL LIMIT {BATCH}
+    WHERE opened_at IS NOT NULL AND NOT {_WAS_PAUSED} LIMIT {BATCH}
 ),
 dead AS (
     UPDATE dhara_task AS task
@@ -97,33 +107,26 @@ class Overdue(NamedTuple):
 def give_up(
     execute: Execute, backend: str, lane: Lane, overdue: Mapping[str, Overdue], worker: UUID
 ) -> Iterator[list[DeadTask]]:
-    """held -> dead, for the tasks of a lane that these keys have held for too long, unless they are paused.
+    """held -> dead, for the tasks of a lane that these keys have held for too long since their last pause.
 
     It yields after each statement, so that the caller can do other work.
     """
     statement, parameters = with_followers(_GIVE_UP, "SELECT id, state FROM dead")
     parameters = {**parameters, **lane._asdict(), "backend": backend, "worker": worker}
+    parameters["function_names"] = array(registry.all_names(lane.function))
     start: str | None = ""
     while start is not None:
         heads = execute(SCAN_LINES, {**parameters, "start": start, "limit": SLICE})
         start = heads[-1][1] if len(heads) == SLICE else None
         ages = ((line, key, -due_in) for due_in, line, *_ in heads for key in split_line(line) if key in overdue)
         keys = {line: key for line, key, age in ages if age >= overdue[key].seconds}
-        lines = _without_paused(execute, backend, lane, [*keys]) if keys else []
-        given = [(line, keys[line], *overdue[keys[line]], _message(keys[line], overdue)) for line in lines]
+        given = [(line, key, *overdue[key], _message(key, overdue)) for line, key in keys.items()]
         columns = dict(
             zip(("line", "key", "seconds", "only", "message"), map(array, zip(*given, strict=True)), strict=False)
         )
         yield []
         while given and (rows := execute(statement, parameters | columns)):
             yield [DeadTask(*row) for row in rows]
-
-
-def _without_paused(execute: Execute, backend: str, lane: Lane, lines: list[str]) -> list[str]:
-    keys = {key for line in lines for key in split_line(line)}
-    capacities = Capacities(execute, backend, current_rules(execute, backend), keys, lane.function)
-    paused = {key for key, state in capacities.items() if state.pause}
-    return [] if capacities.pause else [line for line in lines if paused.isdisjoint(split_line(line))]
 
 
 def _message(key: str, overdue: Mapping[str, Overdue]) -> str:

@@ -21,8 +21,10 @@ from django_dhara.durations import jitter
 from django_dhara.states import Error
 from django_dhara.telemetry import log_lines
 
-#: The number of tasks that must fail in a row for a key to open.
+#: The number of tasks that must fail in a row for a key to open, and of probes that must pass for it to close.
 THRESHOLD = 5
+#: The number of probes that must fail in a row before the breaker gives up on any task.
+FAILED_PROBES = 3
 #: The pause between probes is this share of the time for which the key has been open, within these bounds.
 PAUSE_SHARE, MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.1, 1.0, 600.0
 #: A running probe holds up the next one for as long as the key had been open, but at least this long, and at most for
@@ -36,7 +38,7 @@ KEEP_FAILING, KEEP_HEALTHY = timedelta(days=7), timedelta(hours=2)
 
 
 class RunResult(NamedTuple):
-    """What one run says about a key. If it has neither succeeded nor has an `error`, it decides nothing."""
+    """What one run says about a key. Some runs say nothing, such as those that raise another error."""
 
     task_id: UUID
     #: Unix time on the database's clock.
@@ -46,6 +48,8 @@ class RunResult(NamedTuple):
     has_ended_task: bool
     #: Whether the run has stored a step and then begun to wait. That step may or may not have called the service.
     has_progressed: bool = False
+    #: Whether the function has raised `Snooze`, and not because of an error that counts for this breaker.
+    has_snoozed: bool = False
     #: The run's error, if it counts for this breaker.
     error: Error | None = None
     #: The run's lease number, if no other task of the key can overtake this one. Each of its failures then counts.
@@ -65,6 +69,7 @@ class BreakerState(NamedTuple):
     closed_at: datetime | None = None
     due_at: datetime | None = None
     passed_probes: int = 0
+    failed_probes: int = 0
     permits: int | None = None
     recovers_until: datetime | None = None
 
@@ -104,13 +109,8 @@ class BreakerState(NamedTuple):
         return run.is_probe and self.opened_at is not None and run.claimed_at > self.opened_at.timestamp()
 
     def confirms_outage(self, run: RunResult) -> bool:
-        """Return whether this run is a probe after which the breaker may give up on tasks.
-
-        One that decides nothing is not enough if it is the first after a pause or after a time without workers.
-        """
-        is_on_time = self.due_at is not None and run.claimed_at < self.due_at.timestamp() + MAX_PAUSE_SECONDS
-        is_stuck = not (run.has_succeeded or run.has_progressed or run.has_ended_task)
-        return self.is_probe(run) and bool(run.error or (is_on_time and is_stuck))
+        """Return whether the breaker may give up on tasks, now that this state includes the run."""
+        return self.is_probe(run) and run.error is not None and self.failed_probes >= FAILED_PROBES
 
     def after(self, run: RunResult, now: datetime) -> BreakerState:
         """Return the state after a run has ended. A run from before the key opened or closed changes neither."""
@@ -118,7 +118,7 @@ class BreakerState(NamedTuple):
             return self._after_probe(run, now) if self.is_probe(run) else self._with_class(run.error)
         if self.closed_at and run.claimed_at < self.closed_at.timestamp():
             return self
-        if self._proves_service(run):
+        if self._proves_service(run) or run.has_snoozed:
             return self._step(run, now)._replace(streak=(), failing_since=None)
         if run.has_progressed:
             return self._step(run, now)
@@ -129,14 +129,25 @@ class BreakerState(NamedTuple):
         return run.has_succeeded or (run.has_progressed and str(run.task_id) in f"{self.streak} {self.task_id}")
 
     def _after_probe(self, run: RunResult, now: datetime) -> BreakerState:
-        passed = 0 if run.error else self.passed_probes + run.has_progressed
+        has_passed = not run.error and (run.has_progressed or run.has_snoozed)
+        passed = 0 if run.error else self.passed_probes + has_passed
         if self._proves_service(run) or passed >= THRESHOLD:
-            recovering = self._with_permits(2, run, now)
-            return recovering._replace(streak=(), failing_since=None, opened_at=None, closed_at=now, passed_probes=0)
+            closed = self._with_permits(2, run, now)._replace(opened_at=None, closed_at=now)
+            return closed._replace(streak=(), failing_since=None, passed_probes=0, failed_probes=0)
+        failed = self._count_failed_probe(run) if run.error else 0 if has_passed else self.failed_probes
         # A task that has moved on without an answer, such as a canceled one, has probably not met a broken service.
-        has_moved_on = (run.has_ended_task or run.has_progressed) and not run.error
+        has_moved_on = has_passed or (run.has_ended_task and not run.error)
         pause = max(0.0 if has_moved_on else self.pause_seconds(now) * jitter.uniform(0.9, 1), MIN_PAUSE_SECONDS)
-        return self._with_error(run)._replace(due_at=now + timedelta(seconds=pause), passed_probes=passed)
+        due_at = now + timedelta(seconds=pause)
+        return self._with_error(run)._replace(due_at=due_at, passed_probes=passed, failed_probes=failed)
+
+    def _count_failed_probe(self, run: RunResult) -> int:
+        """After a long time without probes, a full count starts again.
+
+        A partial count goes on, because every probe is late if workers run only now and then.
+        """
+        is_late = self.due_at is not None and run.claimed_at > self.due_at.timestamp() + MAX_PAUSE_SECONDS
+        return 1 if is_late and self.failed_probes >= FAILED_PROBES else min(self.failed_probes + 1, FAILED_PROBES)
 
     def _after_failure(self, run: RunResult, now: datetime) -> BreakerState:
         if (entry := f"{run.task_id} {run.fifo_lease or ''}".strip()) in self.streak:
@@ -194,7 +205,7 @@ def read(execute: Execute, backend: str, keys: Collection[str]) -> tuple[datetim
 def _to_state(row: dict[str, Any]) -> BreakerState:
     row |= {name: row[name] and datetime.fromisoformat(row[name]) for name in _TIMES}
     row |= {name: tuple(row[name]) for name in ("streak", "error_classes")}
-    return BreakerState(*map(row.__getitem__, BreakerState._fields))
+    return BreakerState(**{name: row[name] for name in BreakerState._fields if name in row})
 
 
 _TIMES = ("failing_since", "opened_at", "closed_at", "due_at", "recovers_until")

@@ -281,6 +281,8 @@ class Capacities(dict[str, KeyCapacity]):
 
     def probes(self, line: str) -> dict[str, float]:
         """Return the open keys in `line`, each with the pause that follows a probe."""
+        if not self.breakers:
+            return {}
         now = datetime.fromtimestamp(self._now, UTC)
         open_keys = (key for key in split_line(line) if key in self and self[key].is_open)
         return {key: self.breakers[key].pause_seconds(now) for key in open_keys}
@@ -289,10 +291,11 @@ class Capacities(dict[str, KeyCapacity]):
     def has_open_keys(self) -> bool:
         return any(breaker.opened_at for breaker in self.breakers.values())
 
-    def allocate(self, lines: Sequence[str], most: int) -> dict[str, int]:
+    def allocate(self, lines: Sequence[str], most: int, most_probes: float = inf) -> dict[str, int]:
         """Return how many tasks to claim from each line (a group of waiting tasks with the same limit keys).
 
         Tasks are allocated round-robin until the total reaches the maximum (`most`) or the keys run out of capacity.
+        At most `most_probes` of them are probes.
         """
         free = {key: state.free for key, state in self.items()}
         allocation: dict[str, int] = {}
@@ -302,6 +305,8 @@ class Capacities(dict[str, KeyCapacity]):
         # The list grows during the loop: each line is appended again after it gets a task.
         for line, keys in waiting_lines:
             if most and all(free[key] >= 1 for key in keys):
+                if self.probes(line) and (most_probes := most_probes - 1) < 0:
+                    continue
                 allocation[line], most = allocation.get(line, 0) + 1, most - 1
                 for key in keys:
                     free[key] -= 1

@@ -12,9 +12,10 @@ not scan until the sweep reports that limited tasks are waiting.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 from time import monotonic
+from typing import NamedTuple
 
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.claim import Claim, QueueSelection
@@ -44,6 +45,8 @@ EMPTY_SECONDS = 60.0
 MAX_COST_SECONDS = 0.2
 #: The worker stops searching for a task to claim after this many seconds, so that it can get on with its other work.
 SEARCH_SECONDS = 0.02
+#: Stands in for a limit key while lines wait because the worker has no room for another probe. No limit has this key.
+PROBE_SHARE = "\tprobes"
 
 _FIRST_LANE_WHERE = f"""(SELECT queue, function, priority FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
@@ -79,11 +82,23 @@ def waiting_lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
+class ProbeRoom(NamedTuple):
+    """How many more probes of a function the worker may start, and the seconds until that changes by itself."""
+
+    free: int
+    seconds: float = inf
+
+
 class LimitClaimer:
     """Tracks and claims the limited tasks waiting in one worker's queues. Times use the monotonic clock."""
 
-    def __init__(self, wanted: QueueSelection, poll_seconds: float) -> None:
-        self._selection, self._poll_seconds = wanted, poll_seconds
+    def __init__(
+        self,
+        wanted: QueueSelection,
+        poll_seconds: float,
+        probe_room: Callable[[str], ProbeRoom] = lambda function: ProbeRoom(MAX_TASKS),
+    ) -> None:
+        self._selection, self._poll_seconds, self._probe_room = wanted, poll_seconds, probe_room
         #: Whether any limited tasks are waiting, according to the last scan or a later report.
         self.has_waiting_tasks = False
         #: If false, only scans find the probes that are due, so `has_work_within()` ignores those that are not.
@@ -252,7 +267,9 @@ class LimitClaimer:
     ) -> list[Claim]:
         capacities = self._read_capacities(execute, rotation.lane, {key for line in lines for key in split_line(line)})
         capacities.rewind(execute)
-        allocation = {} if self._unblock_higher_lanes(rotation, capacities) else capacities.allocate(lines, limit)
+        room = self._probe_room(rotation.lane.function)
+        must_yield = self._unblock_higher_lanes(rotation, capacities)
+        allocation = {} if must_yield else capacities.allocate(lines, limit, room.free)
         outcome = self._claim_shares(execute, rotation, allocation, capacities, claim_settings)
         counts = Counter(claim.line or "" for claim in outcome.claims)
         for line, count in counts.items():
@@ -267,7 +284,7 @@ class LimitClaimer:
         ]
         for state in () if self.waits_for_probes else capacities.values():
             state.probe_seconds = state.probe_seconds and inf
-        _requeue_lines(rotation, capacities, waiting_lines + served_lines)
+        _requeue_lines(rotation, capacities, waiting_lines + served_lines, room)
         for line in (allocation.keys() & rotation.starts.remaining).difference(waiting_lines, served_lines):
             if capacities.is_fifo(line):
                 self._dropped_fifo_keys.add(line.partition("\n")[0])
@@ -291,7 +308,7 @@ class LimitClaimer:
             return ClaimOutcome([], set())
         if any(map(capacities.is_fifo, shares)):
             self._fifo.check_writers(execute)
-        probes = {line: keys for line in shares if capacities.has_open_keys and (keys := capacities.probes(line))}
+        probes = {line: keys for line in shares if (keys := capacities.probes(line))}
         turns = {line: capacities.breakers[min(keys)].version for line, keys in probes.items()}
         for line, start in find_probes(execute, self._selection.backend, rotation.lane, turns).items():
             rotation.starts.save(line, start)
@@ -321,7 +338,7 @@ def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
     return -rotation.lane.priority, rotation.served_at
 
 
-def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str]) -> None:
+def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str], room: ProbeRoom) -> None:
     """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
 
     If a key with a `per` value is at capacity, only the lines with that key are blocked. A key without a `per` value is
@@ -337,5 +354,7 @@ def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str
             rotation.block_lane(shared_key, capacities[shared_key].opens_in)
         if full_keys and not shared_key:
             rotation.block_line(line, full_keys[0], capacities[full_keys[0]].opens_in)
+        elif not (room.free or full_keys) and capacities.probes(line):
+            rotation.block_line(line, PROBE_SHARE, room.seconds)
         else:
             rotation.add(line)

@@ -54,7 +54,7 @@ SELECT true FROM dhara_override
 WHERE {_MATCHES_TARGET} AND {PAUSED} AND reason = %(reason)s AND paused_until IS NOT DISTINCT FROM %(until)s
 """
 _RESUME = f"""/* dhara:resume_limit */
-UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = ''
+UPDATE dhara_override SET paused_at = NULL, paused_until = statement_timestamp(), reason = ''
 WHERE {_MATCHES_TARGET} AND {PAUSED} RETURNING true
 """
 

@@ -257,6 +257,9 @@ def prune_keys(execute: Execute) -> int:
 #: An SQL expression for when an override stops having any effect. It is NULL if the override sets a maximum or is an
 #: indefinite pause.
 _OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
+#: A breaker needs the pauses that have ended during its outage, so that it does not count their time.
+_UNLESS_IN_OUTAGE = f"""CASE WHEN paused_until > (SELECT min(opened_at) FROM dhara_breaker) THEN NULL
+    ELSE {_OBSOLETE_SINCE} END"""
 
 
 def prune_limits(execute: Execute) -> int:
@@ -265,5 +268,6 @@ def prune_limits(execute: Execute) -> int:
     Return the largest of the counts.
     """
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
-    tables |= {"dhara_breaker": "kept_until"} if can_use_table(execute, "dhara_breaker", "DELETE") else {}
+    if can_use_table(execute, "dhara_breaker", "DELETE"):
+        tables |= {"dhara_breaker": "kept_until", "dhara_override": _UNLESS_IN_OUTAGE}
     return max(_prune_by_time(execute, table, "ctid", time_sql) for table, time_sql in tables.items())

@@ -90,6 +90,7 @@ class Queue(models.Model):
     backend = models.CharField()
     name = models.CharField()
     paused_at = models.DateTimeField(null=True)
+    resumed_at = models.DateTimeField(null=True, help_text="When the last pause ended.")
 
     class Meta:
         db_table = "dhara_queue"
@@ -97,6 +98,7 @@ class Queue(models.Model):
         constraints = (
             models.UniqueConstraint(name="dhara_queue_name", fields=("backend", "name")),
             readable("dhara_queue_times", "paused_at"),
+            readable("dhara_queue_resumed", "resumed_at"),
         )
 
     def __str__(self) -> str:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from copy import copy
 from datetime import timedelta
+from inspect import iscoroutinefunction
 from math import isnan
 from typing import Any, cast
 
@@ -25,7 +26,7 @@ from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
-from django_dhara.errors import Cancel, DharaError, Retry, Snooze, SoftTimeout, TaskTimeout, exception_chain
+from django_dhara.errors import Cancel, DharaError, Discard, Snooze, SoftTimeout, TaskTimeout, exception_chain
 from django_dhara.tasks import registry
 from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
@@ -34,6 +35,7 @@ from django_dhara.tasks.parameters import VARIADIC, parameters_of
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
 
 Per = str | Callable[..., Any] | None
+ErrorTest = type[Exception] | Callable[[Any], object]
 
 
 class AnyLimit(LimitOption):
@@ -70,9 +72,13 @@ class AnyLimit(LimitOption):
 
     line_of = staticmethod(line_of)
 
-    def counts(self, error: BaseException) -> bool:
-        """Return whether this is a breaker, and the error counts toward opening it."""
-        return False
+    def find_error(self, error: BaseException, report: Callable[[BaseException], None]) -> BaseException | None:
+        """If this is a breaker, return the exception that counts toward opening it: `error`, or one of its causes.
+
+        Args:
+            report: called with each exception that a predicate raises.
+        """
+        return None
 
     def throttle(self, seconds: float | timedelta | str, key: object = None, *, backend: str = "default") -> None:
         """Throttle a named limit for `seconds`, in all workers. It takes effect at once, even in a transaction.
@@ -199,7 +205,7 @@ class Breaker(AnyLimit):
     A key opens when five tasks in a row have timed out or raised one of the errors in `on`.
 
     Args:
-        on: the class of the errors that mean that the service is down, or several such classes.
+        on: the errors that mean that the service is down: a class, a predicate that takes an exception, or several.
         per, name: the same as for `Limit`. With `per`, these errors and single open keys alert nobody.
         give_up_after: a task that an open key has held for this long is DEAD. Seconds or a timedelta.
 
@@ -209,16 +215,19 @@ class Breaker(AnyLimit):
 
     def __init__(
         self,
-        on: type[Exception] | Iterable[type[Exception]],
+        on: ErrorTest | Iterable[ErrorTest],
         *,
         per: Per = None,
         name: str = "",
         give_up_after: float | timedelta = timedelta(days=1),
     ) -> None:
         self.on = tuple(on) if isinstance(on, list | tuple | set | frozenset) else cast("Any", (on,))
-        if not self.on or not all(isinstance(each, type) and issubclass(each, Exception) for each in self.on):
-            raise ValueError(f"on must be an exception class such as ConnectionError, or a tuple of them, not {on!r}.")
-        if any(issubclass(each, Snooze | Cancel) for each in self.on):
+        if not self.on or not all(map(_is_error_test, self.on)):
+            raise ValueError(
+                "on must be an exception class such as ConnectionError, a synchronous function that takes an "
+                f"exception, or a tuple of them, not {on!r}."
+            )
+        if any(issubclass(each, Snooze | Cancel) for each in self.classes):
             raise ValueError(f"on cannot include Snooze or Cancel, which are not failures. Got {on!r}.")
         super().__init__(None, per, name)
         self.give_up_after = to_seconds(give_up_after)
@@ -230,13 +239,33 @@ class Breaker(AnyLimit):
     def __repr__(self) -> str:
         return super().__repr__().replace("(None, ", "(", 1)
 
-    def counts(self, error: BaseException) -> bool:
-        """`Retry` stands for its causes, and a group for its members."""
-        is_wrapper = issubclass(type(error), Retry | BaseExceptionGroup) or type(error).__name__ == "Retry"  # Celery's
-        classes = map(type, exception_chain(error) if is_wrapper else [error])
-        # `on=Exception` does not mean the errors that Dhara raises or interprets, such as `Discard`.
-        own = (TaskTimeout, SoftTimeout, *(each for each in self.on if issubclass(each, DharaError)))
-        return any(issubclass(each, own if issubclass(each, DharaError) else self.on) for each in classes)
+    @property
+    def classes(self) -> tuple[type, ...]:
+        return tuple(each for each in self.on if isinstance(each, type))
+
+    def find_error(self, error: BaseException, report: Callable[[BaseException], None]) -> BaseException | None:
+        return next((each for each in exception_chain(error, Discard) if self._matches(each, report)), None)
+
+    def _matches(self, error: BaseException, report: Callable[[BaseException], None]) -> bool:
+        if issubclass(type(error), DharaError):  # neither `on=Exception` nor a predicate means these
+            named = (each for each in self.classes if issubclass(each, DharaError))
+            return issubclass(type(error), (TaskTimeout, SoftTimeout, *named))
+        predicates = [each for each in self.on if not isinstance(each, type) and issubclass(type(error), Exception)]
+        return issubclass(type(error), self.classes) or any(_ask(each, error, report) for each in predicates)
+
+
+def _is_error_test(value: object) -> bool:
+    if isinstance(value, type):
+        return issubclass(value, Exception)
+    return is_callable(value) and not iscoroutinefunction(value)
+
+
+def _ask(predicate: Callable[[Any], object], error: BaseException, report: Callable[[BaseException], None]) -> bool:
+    try:
+        return bool(predicate(error))
+    except BaseException as failure:  # noqa: BLE001 - the run's outcome must not be lost
+        report(failure)
+        return False
 
 
 def check_number(number: object, label: str = "a limit's maximum") -> int:

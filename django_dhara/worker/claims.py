@@ -27,7 +27,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.durations import jitter
 from django_dhara.lifecycle import Claim, QueueSelection
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.claim_planner import SEARCH_SECONDS, LimitClaimer
+from django_dhara.limits.claim_planner import PROBE_SHARE, SEARCH_SECONDS, LimitClaimer
 from django_dhara.models import MIN_PRIORITY
 from django_dhara.states import State
 from django_dhara.telemetry import counters
@@ -72,7 +72,8 @@ class ClaimCoordinator:
     ) -> None:
         self.wanted, self._options, self._may_start = wanted, options, may_start
         self._runs, self._listening, self._commands = runs, listening, commands
-        self.scope, self.limit_claimer = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
+        self.scope = ClaimScope()
+        self.limit_claimer = LimitClaimer(wanted, options.poll_seconds, runs.dispatcher.probe_room)
         self._safe_claimer = SafeClaimer(worker, wanted, options)
         self._standby = Standby(worker, options.poll_seconds)
         #: How many more tasks the worker may claim, or None if there is no limit.
@@ -145,6 +146,8 @@ class ClaimCoordinator:
         self._has_settled = True
         if claim.line:
             self.limit_claimer.free(claim.line)
+        if claim.probes:
+            self.limit_claimer.free(f"{PROBE_SHARE}\n")
         if state is State.HELD:
             self.expect_held_tasks()
         elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out

@@ -29,12 +29,27 @@ def caused(error, cause):
     return error
 
 
-@pytest.mark.parametrize("on", [OSError, (KeyError, OSError), [OSError], {OSError}])
-def test_on_takes_a_class_or_several(on):
-    assert (Breaker(on).counts(ConnectionResetError()), Breaker(on).counts(ValueError())) == (True, False)
+def counts(on, error, report=pytest.fail):
+    return Breaker(on).find_error(error, report) is not None
 
 
-@pytest.mark.parametrize("on", [None, (), "OSError", OSError(), (OSError, 503), KeyboardInterrupt, Snooze, [Cancel]])
+def is_os_error(error):
+    return isinstance(error, OSError)
+
+
+async def is_down(error): ...
+
+
+@pytest.mark.parametrize(
+    "on", [OSError, (KeyError, OSError), [OSError], {OSError}, is_os_error, [KeyError, is_os_error]]
+)
+def test_on_takes_a_class_a_predicate_or_several(on):
+    assert (counts(on, ConnectionResetError()), counts(on, ValueError())) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "on", [None, (), "OSError", OSError(), (OSError, 503), KeyboardInterrupt, Snooze, [Cancel], is_down]
+)
 def test_anything_else_is_refused_by_its_value(on):
     with pytest.raises(ValueError, match=f"^on .*{re.escape(repr(on))}"):
         Breaker(on)
@@ -47,14 +62,19 @@ def test_nothing_may_wait_forever(duration):
 
 
 @pytest.mark.parametrize(
-    ("on", "error", "counts"),
+    ("on", "error", "expected"),
     [
         (KeyError, errors.TaskTimeout(), True),
         (KeyError, errors.SoftTimeout(), True),
         (OSError, caused(Retry(), OSError()), True),
         (OSError, caused(Retry(), KeyError()), False),
         (OSError, ExceptionGroup("", [KeyError(), ExceptionGroup("", [OSError()])]), True),
-        (OSError, caused(NameError(), OSError()), False),
+        (OSError, caused(RuntimeError(), caused(KeyError(), OSError())), True),
+        (is_os_error, caused(RuntimeError(), OSError()), True),
+        (is_os_error, caused(Discard(), OSError()), False),
+        ((is_os_error, Discard), Discard(), True),
+        (lambda error: True, Retry(), False),
+        (is_os_error, errors.SoftTimeout(), True),
         (OSError, caused(Discard(), OSError()), False),
         (OSError, errors.WaitTimeout(), False),
         (Down, Down(5), True),
@@ -64,10 +84,31 @@ def test_nothing_may_wait_forever(duration):
         (Exception, Retry(), False),
         (Exception, errors.ChildDied(), False),
     ],
-    ids=repr,
+    ids=lambda value: getattr(value, "__name__", None) or repr(value),
 )
-def test_which_errors_count(on, error, counts):
-    assert Breaker(on).counts(error) is counts
+def test_which_errors_count(on, error, expected):
+    assert counts(on, error) is expected
+
+
+def test_a_predicate_that_raises_is_reported_and_still_asked_about_the_causes():
+    failures = []
+    assert counts(lambda error: error.errno == 5, caused(KeyError(), OSError(5, "")), failures.append)
+    assert [type(each) for each in failures] == [AttributeError]
+
+
+@task(limits=Breaker(lambda error: error.status >= 500))
+def with_a_wrong_predicate():
+    raise KeyError
+
+
+@pytest.mark.parametrize("backend", ["backend.DharaBackend", "testing.ManualBackend"])
+def test_a_predicate_that_raises_is_logged_in_a_test_too(db, settings, backend, caplog):
+    settings.TASKS = {"default": {"BACKEND": f"django_dhara.{backend}"}}
+    result = with_a_wrong_predicate.using(max_attempts=1).enqueue()
+    run_all(raise_errors=False)
+    result.refresh()
+    assert (result.state, result.errors[0].exception_class) == ("DEAD", KeyError)
+    assert "breaker.predicate_failed" in [getattr(each, "dhara_event", "") for each in caplog.records]
 
 
 def test_an_unnamed_breaker_does_not_collide_with_a_limit():

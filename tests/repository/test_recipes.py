@@ -242,6 +242,24 @@ def test_a_429_holds_back_all_requests_and_uses_no_attempt(crm, headers, seconds
     assert [(result.state, result.attempts) for result in run_all(at=later)] == [("COMPLETED", 1)] * 2
 
 
+def test_a_breaker_recovers_while_the_api_answers_429(world, load, monkeypatch):
+    breaker = 'limits=[Breaker(requests.RequestException, give_up_after=15), Rate(9, seconds=1, name="crm")]'
+    text = RECIPES["A rate-limited API"].replace('limits=Rate(9, seconds=1, name="crm")', breaker)
+    monkeypatch.setitem(RECIPES, "With a breaker", text.replace("import Context", "import Breaker, Context"))
+    recipe, put = load("With a breaker"), Mock(return_value=response(503))
+    vars(sys.modules["shop.tasks"]).update(requests=SimpleNamespace(put=put), Customer=Mock())
+    for number in range(10):
+        recipe.push_customer.enqueue(number)
+    world.start()
+    world.run(6)
+    assert BreakerKey.objects.get().opened_at
+    put.return_value = response(429, {"Retry-After": "1"})
+    world.run(20, step=0.5)
+    assert (BreakerKey.objects.get().opened_at, Task.objects.filter(state="DEAD").count()) == (None, 0)
+    put.return_value = response(200)
+    world.run_until(lambda: states(recipe.push_customer) == ["COMPLETED"] * 10)
+
+
 def test_a_server_error_of_the_api_is_retried(crm):
     result = crm.push_customer.enqueue(Customer.objects.create().pk)
     crm.put.side_effect = [response(503), response(200)]

@@ -70,7 +70,9 @@ class BreakerTracker:
             if not (is_probe or name in registry.breakers):
                 continue
             result = RunResult(claim.id, claim.attempted_at.timestamp(), is_probe, *facts)
-            if isinstance(outcome, Failed | TimedOut | Discarded) and key in outcome.error.breakers:
+            if isinstance(outcome, Snoozed):
+                result = result._replace(has_snoozed=key in outcome.passed_breakers)
+            elif isinstance(outcome, Failed | TimedOut | Discarded) and key in outcome.error.breakers:
                 result = result._replace(error=outcome.error, fifo_lease=_fifo_lease(run, value))
                 if not value:
                     # The task may also have a breaker with `per`, but this outage is not expected.
@@ -116,9 +118,11 @@ class BreakerTracker:
             self._runs.run_on_signal_thread(partial(announcements.announce_breaker, *arguments))
         limit = registry.breakers.get(split_key(key)[0])
         seconds = (limit and limit.give_up_after) or inf
-        for probe in filter(old.confirms_outage, results) if new.open_seconds(now) >= seconds else ():
-            is_only_one_tried = (probe.fifo_lease or 0) > breakers.THRESHOLD
-            self._overdue[key] = breaker_tasks.Overdue(seconds, probe.task_id if is_only_one_tried else None)
+        for probe in filter(new.confirms_outage, results) if new.open_seconds(now) >= seconds else ():
+            # The oldest task of a `fifo` key is its only probe, so the failures of its predecessor do not count.
+            if probe.fifo_lease is None or probe.fifo_lease >= breakers.FAILED_PROBES:
+                is_only_one_tried = (probe.fifo_lease or 0) > breakers.THRESHOLD
+                self._overdue[key] = breaker_tasks.Overdue(seconds, probe.task_id if is_only_one_tried else None)
 
     def _forget_report(self, key: str) -> None:
         if report := self._reports.pop(key, None):

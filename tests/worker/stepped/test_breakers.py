@@ -22,6 +22,7 @@ from django_dhara import (
     limits,
     on,
     pause,
+    resume,
     revive,
     schedules,
     signals,
@@ -30,7 +31,8 @@ from django_dhara import (
 from django_dhara.contrib.celery import Celery
 from django_dhara.database import sql
 from django_dhara.limits import breakers
-from django_dhara.models import Attempt, BreakerKey, LimitKey, Task
+from django_dhara.maintenance.pruner import prune_limits
+from django_dhara.models import Attempt, BreakerKey, LimitKey, Override, Task
 from django_dhara.states import State
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World, by_hand, row
 
@@ -130,6 +132,45 @@ def prepare_and_push(context):
     context.step("prepare", lambda: None)
     context.sleep("rest", 1)
     context.step("push", call)
+
+
+@task(limits=Breaker(on=ConnectionError, name="test-brief", give_up_after=120))
+def poll(label=""):
+    call(label)
+    raise Snooze(5)
+
+
+@task(limits=CRM, takes_context=True)
+def poll_in_a_step(context):
+    context.step("poll", poll.func)
+
+
+@task(limits=CRM)
+def snooze_if_down():
+    try:
+        call()
+    except ConnectionError:
+        raise Snooze(1) from None
+
+
+@task(limits=CRM, takes_context=True)
+def only_sleep(context):
+    context.sleep("rest", DAY)
+
+
+@task(limits=Breaker(on=ConnectionError, per="key"))
+def wrap(key, is_explicit):
+    try:
+        call()
+    except ConnectionError as error:
+        if is_explicit:
+            raise RuntimeError from error
+        raise NameError  # noqa: B904 - like a bug in this block
+
+
+@task(limits=Breaker(on=lambda error: error.args[0] >= 500))
+def fetch(*status):
+    raise OSError(*status)
 
 
 @on(brief, "dead")
@@ -245,7 +286,7 @@ def test_a_success_ends_the_streak(world):
     world.run_until(is_open)
 
 
-@pytest.mark.parametrize("label", ["bug", "snooze", "discard"])
+@pytest.mark.parametrize("label", ["bug", "discard"])
 def test_other_outcomes_neither_count_nor_end_the_streak(world, label):
     for each in [*["down"] * 4, *[label] * 6]:
         push.using(max_attempts=1).enqueue(each)
@@ -254,6 +295,41 @@ def test_other_outcomes_neither_count_nor_end_the_streak(world, label):
     assert (len(service.calls), is_open()) == (10, False)
     push.enqueue()
     world.run_until(is_open, within=3)
+
+
+@pytest.mark.parametrize(
+    ("function", "state", "opens"),
+    [(poll, "up", False), (poll_in_a_step, "up", False), (snooze_if_down, "down", True), (only_sleep, "up", True)],
+)
+def test_a_snooze_ends_the_streak_unless_it_is_a_wait_or_follows_a_listed_error(world, function, state, opens):
+    service.state, failing = state, (brief if function is poll else push).using(max_attempts=1)
+    for _ in range(4):
+        failing.enqueue("down")
+    function.enqueue(), failing.enqueue("down")
+    Task.objects.filter(function=function.module_path).update(run_at=world.time + timedelta(seconds=2))
+    Task.objects.filter(id=Task.objects.latest("id").id).update(run_at=world.time + timedelta(seconds=4))
+    world.start()
+    world.run(6, step=0.5)
+    assert (states()[State.DEAD], is_open()) == (5, opens)
+
+
+@pytest.mark.parametrize("is_explicit", [True, False])
+def test_an_error_counts_by_its_cause_but_a_bug_in_the_handler_is_a_dead_letter(world, is_explicit):
+    for _ in range(5):
+        wrap.using(max_attempts=1).enqueue(7, is_explicit)
+    world.start()
+    world.run_until(is_open)
+    assert Task.objects.dead_letters().count() == (0 if is_explicit else 5)
+
+
+@pytest.mark.parametrize(("status", "opens"), [((404,), False), ((503,), True), ((), False)])
+def test_a_predicate_decides_which_errors_count(world, reports, status, opens):
+    for _ in range(5):
+        fetch.using(max_attempts=1).enqueue(*status)
+    world.start()
+    world.run(1)
+    assert (is_open(), set(Task.objects.values_list("state", "error_class"))) == (opens, {("DEAD", "builtins.OSError")})
+    assert [each.dhara_event for each in reports()].count("breaker.predicate_failed") == (not status)
 
 
 def test_timeouts_count(world):
@@ -337,7 +413,7 @@ def test_poisonous_tasks_of_a_higher_priority_do_not_keep_a_key_open(world):
     world.run_until(lambda: row(result).state == State.COMPLETED, within=20)
 
 
-@pytest.mark.parametrize("answer", ["bug", "snooze", "discard"])
+@pytest.mark.parametrize("answer", ["bug", "discard"])
 def test_a_probe_with_another_outcome_decides_nothing(world, answer):
     open_breaker(world, count=30)
     service.state = answer
@@ -362,6 +438,37 @@ def test_another_probe_follows_one_that_is_lost(world):
     service.state = "up"
     world.start()
     world.run_until(lambda: not is_open(), within=35, step=1)
+
+
+def open_keys(world, count):
+    for key in range(count):
+        deliver.enqueue(key)
+    state = breakers.BreakerState(opened_at=world.time, due_at=world.time)
+    keys = [f"{deliver.limits[0].name}\t{key}" for key in range(count)]
+    breakers.write(sql.on("default"), "default", dict.fromkeys(keys, state), world.time)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("threads", "most"), [(10, 5), (2, 1), (1, 1)])
+def test_probes_get_half_of_a_worker(world, threads, most):
+    open_keys(world, 40)
+    service.seconds, service.keys = 1, {"healthy": "up"}
+    world.start("--concurrency", str(threads))
+    world.run(4.5)
+    assert max(each.running for each in service.calls) == most
+    assert len(service.calls) == len({each.key for each in service.calls}) >= 2 * threads, "they go on, in turns"
+    result = deliver.enqueue("healthy")
+    world.run_until(lambda: row(result).state != State.HELD, within=2 if threads == 1 else 0.5)
+
+
+@pytest.mark.thorough
+def test_the_probes_of_one_function_leave_room_for_those_of_another(world):
+    open_breaker(world)
+    service.keys = dict.fromkeys(range(40), "hangs")
+    open_keys(world, 40)
+    world.run(3)
+    service.state = "up"
+    world.run_until(lambda: states()[State.COMPLETED] == 20, within=15)
 
 
 def test_a_probe_uses_a_tasks_last_attempt(world):
@@ -421,6 +528,28 @@ def test_the_permits_double_at_most_once_a_second_after_a_success(world, changes
     seconds = {each.running: round(each.at - closed_at, 3) for each in reversed(service.calls)}
     assert (seconds[3] >= 1, seconds[5] >= 2, seconds[9] >= 3) == (True, True, True), seconds
     assert [change[2] for change in changes] == [True, False]
+
+
+@pytest.mark.thorough
+def test_pollers_recover_from_an_outage_and_none_dies(world, changes):
+    open_breaker(world, poll, count=40)
+    age(world, DAY)
+    service.state = "up"
+    world.run_until(lambda: not is_open(), within=8)
+    assert len(service.calls) == 5 + 2, "the probes, and the first two runs of the recovery"
+    world.run(8, step=0.5)
+    assert (states()[State.DEAD], min(Task.objects.values_list("snoozed", flat=True)) > 0) == (0, True)
+    assert [change[2] for change in changes] == [True, False]
+
+
+@pytest.mark.thorough
+def test_snoozes_after_a_listed_error_neither_close_a_key_nor_confirm_the_outage(world):
+    open_breaker(world)
+    Task.objects.all().delete()
+    snooze_if_down.enqueue()
+    world.run(10, step=0.5)
+    key = BreakerKey.objects.get()
+    assert (len(service.calls) > 5, is_open(), key.passed_probes, key.failed_probes) == (True, True, 0, 0)
 
 
 @pytest.mark.thorough
@@ -518,11 +647,11 @@ def test_the_time_before_the_key_opened_does_not_count(world):
 
 
 def age(world, seconds):
-    """Act as if the key had opened, and the tasks had been enqueued, so much earlier."""
+    """Act as if the key had opened, and the tasks had been enqueued, so much earlier, and its probes had failed."""
     earlier = timedelta(seconds=seconds)
     # If the two times were equal, a `fifo` search would not look for the task before its position.
     Task.objects.update(run_at=F("run_at") - earlier, enqueued_at=F("enqueued_at") - earlier * 1.01)
-    BreakerKey.objects.update(opened_at=F("opened_at") - earlier, due_at=world.time)
+    BreakerKey.objects.update(opened_at=F("opened_at") - earlier, due_at=world.time, failed_probes=3)
 
 
 @pytest.mark.parametrize("answer", ["snooze", "bug", "discard"])
@@ -547,12 +676,74 @@ def test_a_task_is_held_only_once_it_is_enqueued_and_due(world):
     assert (states()[State.DEAD], row(delayed).finished_at, row(backdated).finished_at) == (20, None, None)
 
 
-def test_tasks_do_not_wait_forever_behind_probes_that_decide_nothing(world):
+@pytest.mark.parametrize("answer", ["bug", "snooze"])
+def test_only_a_failed_probe_gives_up_on_tasks(world, answer):
     open_breaker(world, brief)
     age(world, DAY)
-    service.state = "bug"
+    service.state = answer
     world.run(3)
-    assert states()[State.DEAD] >= 19
+    assert (len(service.calls) > 0, states()[State.DEAD]) == (True, 0)
+
+
+def probe(world, *, late=0):
+    BreakerKey.objects.update(due_at=world.time - timedelta(seconds=late))
+    LimitKey.objects.all().delete()
+    world.run(2, step=0.5)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("late", [0, HOUR])
+def test_after_a_time_without_workers_three_more_probes_must_fail(world, late):
+    open_breaker(world, brief)
+    age(world, DAY)
+    probe(world, late=DAY)
+    probe(world, late=late)
+    assert (len(service.calls), states()[State.DEAD]) == (2, 0)
+    probe(world, late=late)
+    assert states() == {State.DEAD: 20}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("what", ["queue", "function", "limit", "key", "timed"])
+def test_paused_time_does_not_count(world, what):
+    open_breaker(world, brief, count=5)
+    spared = brief_for.using(queue_name="mail").enqueue(7)
+    other = brief.enqueue()
+    name = f"{brief_for.module_path}:key"
+    subject, options = {"limit": (name, {}), "key": (name, {"key": 7})}.get(what, (brief_for, {}))
+    if what == "queue":
+        pause("mail")
+    else:
+        limits.pause(subject, **options, until=3 if what == "timed" else None)
+    age(world, DAY)
+    world.run(4)
+    assert (row(other).state, row(spared).state) == (State.DEAD, State.HELD)
+    resume("mail") if what == "queue" else limits.resume(subject, **options)
+    world.run(100, step=5)
+    prune_limits(sql.on("default"))
+    for _ in range(3):
+        probe(world)
+    assert row(spared).state == State.HELD
+    world.run(20, step=5)
+    probe(world)
+    assert row(spared).state == State.DEAD
+    BreakerKey.objects.all().delete()
+    prune_limits(sql.on("default"))
+    assert not Override.objects.exists()
+
+
+@pytest.mark.thorough
+def test_one_failure_after_a_long_pause_kills_no_task(world):
+    open_breaker(world, brief)
+    world.run(5)
+    limits.pause(brief)
+    world.run(5 * MINUTE, step=5)
+    service.calls.clear()
+    limits.resume(brief)
+    world.run_until(lambda: service.calls)
+    world.run(1)
+    service.state = "up"
+    world.run_until(lambda: states() == {State.COMPLETED: 20}, within=60, step=1)
 
 
 def test_tasks_that_end_without_an_answer_do_not_slow_the_probes(world):
@@ -588,8 +779,9 @@ def test_the_oldest_task_of_a_fifo_key_is_given_up_before_the_others_are_judged(
     age(world, 2 * DAY)
     world.run(3)
     assert [row(each).state for each in [first, *others]] == [State.DEAD, *[State.HELD] * 3]
-    age(world, 0)
-    world.run(3)
+    for _ in range(3):
+        assert row(others[-1]).state != State.DEAD
+        probe(world)
     assert {row(each).state for each in others} == {state}
 
 
