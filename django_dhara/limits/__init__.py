@@ -15,6 +15,7 @@ token_waiter.py   reserves a token for a waiting function, and returns it if it 
 batch_tokens.py   takes the tokens for a batch of `each()`
 breakers.py       the state of a breaker's keys
 breaker_tasks.py  chooses the probes of open keys, and gives up on their tasks
+breaker_errors.py decides whether the exception of a run counts for its breakers
 probe_now.py      ends the pause of open keys on request
 explain.py        describes what a task waits for
 

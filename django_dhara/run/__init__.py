@@ -18,7 +18,6 @@ The run itself:
     unstarted.py      detects a call that has not run the function's body
     thread_safety.py  advises child processes for code that does not work on threads
     backoff.py        the delay before a retry; deadlines.py says when it would be too late
-    outages.py        whether an exception counts for the task's breakers
     announcements.py  the signals about a run that has ended
 
 Stopping it:

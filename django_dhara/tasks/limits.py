@@ -205,7 +205,7 @@ class Breaker(AnyLimit):
     A key opens when five tasks in a row have timed out or raised one of the errors in `on`.
 
     Args:
-        on: the errors that mean that the service is down: a class, a predicate that takes an exception, or several.
+        on: the errors that mean an outage: a class, a predicate that takes an exception, or several.
         per, name: the same as for `Limit`. With `per`, these errors and single open keys alert nobody.
         give_up_after: a task that an open key has held for this long is DEAD. Seconds or a timedelta.
 

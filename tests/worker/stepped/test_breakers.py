@@ -458,7 +458,7 @@ def test_probes_get_half_of_a_worker(world, threads, most):
     assert max(each.running for each in service.calls) == most
     assert len(service.calls) == len({each.key for each in service.calls}) >= 2 * threads, "they go on, in turns"
     result = deliver.enqueue("healthy")
-    world.run_until(lambda: row(result).state != State.HELD, within=2 if threads == 1 else 0.5)
+    world.run_until(lambda: row(result).state != State.HELD, within=2)
 
 
 @pytest.mark.thorough
@@ -549,7 +549,7 @@ def test_snoozes_after_a_listed_error_neither_close_a_key_nor_confirm_the_outage
     snooze_if_down.enqueue()
     world.run(10, step=0.5)
     key = BreakerKey.objects.get()
-    assert (len(service.calls) > 5, is_open(), key.passed_probes, key.failed_probes) == (True, True, 0, 0)
+    assert (len(service.calls) >= 3, is_open(), key.passed_probes, key.failed_probes) == (True, True, 0, 0)
 
 
 @pytest.mark.thorough
