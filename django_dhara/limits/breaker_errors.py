@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from django_dhara.errors import Retry, SoftTimeout, TaskTimeout
 from django_dhara.limits.keys import split_key, split_line
@@ -11,7 +11,17 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.run.state import Run
+    from django_dhara.compat import DjangoTask
+    from django_dhara.encoding.masking import Secrets
+    from django_dhara.lifecycle import Claim
+
+
+class Run(Protocol):
+    claim: Claim
+    task: DjangoTask | None
+
+    @property
+    def secrets(self) -> Secrets: ...
 
 
 def find_causes(run: Run, error: BaseException) -> dict[str, BaseException]:
