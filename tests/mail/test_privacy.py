@@ -10,7 +10,7 @@ from django.urls import reverse
 from django_dhara import signals
 from django_dhara.admin.schedule_pages.schedule_data import schedulable_functions
 from django_dhara.contrib.celery.app.control import _describe_task
-from django_dhara.contrib.sentry import arguments, listener
+from django_dhara.contrib.sentry import arguments, reports
 from django_dhara.database import sql
 from django_dhara.mail.tasks import send_email, send_error_report
 from django_dhara.models import Task as Row
@@ -65,11 +65,11 @@ def test_sentry_gets_no_content_even_if_it_may_have_arguments(smtp, settings):
     smtp.replies["DATA"] = "554 Spam"
     send()
     report_to(tell=events.append, default_integrations=False)
-    signals.task_dead.connect(listener.report_dead)
+    signals.task_dead.connect(reports.report_dead)
     try:
         row = run_once()
     finally:
-        signals.task_dead.disconnect(listener.report_dead)
+        signals.task_dead.disconnect(reports.report_dead)
         sentry_sdk.get_global_scope().set_client(None)
     crumb = {"message": "INSERT INTO dhara_task", "data": {"db.params": [json.dumps(row.payload)]}}
     text = json.dumps([events, arguments.without_private_parts({"breadcrumbs": [crumb]})])

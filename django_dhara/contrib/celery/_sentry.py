@@ -35,7 +35,7 @@ def isolate_eager_run(task: Task, task_id: str) -> AbstractContextManager[object
 def report_eager_error(task: Task, error: Exception) -> None:
     """An eager run has no row that could become DEAD, so its error is reported at once."""
     if (listener := _get_listener()) and not isinstance(error, (Retry, *_options.expected_errors(task))):
-        reports.report_error(error)
+        listener.reports.report_error(error)
 
 
 def _get_listener() -> ModuleType | None:
