@@ -38,9 +38,9 @@ def find_due_slots(
     return due, sorted({*slots, *missed} - {*due})[-MAX_MISSED_SLOTS:]
 
 
-def as_metadata(slot: TaskSlot) -> dict[str, Any]:
+def as_metadata(slot: TaskSlot, **more: Any) -> dict[str, Any]:
     previous = None if slot.previous is None else slot.previous.isoformat()
-    return {SLOT_KEY: {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}}
+    return {SLOT_KEY: {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous, **more}}
 
 
 def parse_slot(metadata: Any) -> TaskSlot | None:

@@ -1,4 +1,4 @@
-"""The hook through which a tracer, such as `contrib.otel`, follows tasks from enqueue to run.
+"""The hook through which tracers, such as `contrib.otel` and `contrib.sentry`, follow tasks from enqueue to run.
 
 If no tracer is set, the only overhead is checking one variable.
 
@@ -21,6 +21,7 @@ from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.encoding.masking import Secrets
+    from django_dhara.encoding.payload import Encoded
 
 #: The trace context that links a run to the code that enqueued it, as headers such as `traceparent`.
 Carrier = Mapping[str, str]
@@ -31,6 +32,7 @@ class Enqueuing(Protocol):
 
     id: str
     function: str
+    encoded: Encoded
     metadata: str | None
 
     @property
@@ -43,7 +45,10 @@ class ClaimedTask(Protocol):
     id: UUID
     function: str
     queue: str
+    payload: str
     metadata: str | None
+    snoozed: int
+    waited: float
 
     @property
     def attempt(self) -> int: ...
@@ -56,17 +61,22 @@ class TracedRun(Protocol):
     worker: UUID
     #: The exception that the function has raised.
     exception: BaseException | None
-    #: An isolator may leave its scope here, for the receivers of the run's signals.
+    #: An error tracker may leave its scope here, for the receivers of the run's signals.
     error_scope: Any
 
     @property
     def claim(self) -> ClaimedTask: ...
     @property
     def secrets(self) -> Secrets: ...
+    @property
+    def abandoned(self) -> bool: ...
 
 
 class Tracer(Protocol):
     """The interface for tracing tasks from the time they are enqueued until their run ends."""
+
+    def traces_enqueue(self) -> bool:
+        """Return whether `enqueuing()` should wrap an enqueue that happens now. If not, the fast path is used."""
 
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> AbstractContextManager[Carrier]:
         """Return a context manager that wraps enqueuing and yields the trace context to store with each task."""
@@ -78,42 +88,47 @@ class Tracer(Protocol):
         """
 
 
-#: The active tracer, or None if tracing is off. It is set while Django loads its apps.
-tracer: Tracer | None = None
-
-
-def use(new: Tracer | None) -> None:
-    """Set the tracer for all tasks in this process. None turns tracing off."""
-    global tracer
-    tracer = new
-
-
-#: Wraps each run in a scope of its own, for an error tracker such as `contrib.sentry`.
-isolator: Callable[[TracedRun], AbstractContextManager[object]] | None = None
+#: The active tracers by name. They are set while Django loads its apps.
+tracers: dict[str, Tracer] = {}
 #: The `error_scope` of the run for which a signal is currently being sent.
 error_scope: ContextVar[Any] = ContextVar("dhara_error_scope", default=None)
 
 
-def isolate_with(new: Callable[[TracedRun], AbstractContextManager[object]] | None) -> None:
-    global isolator
-    isolator = new
+def find_enqueue_tracers() -> list[Tracer]:
+    return [tracer for tracer in tracers.values() if tracer.traces_enqueue()]
+
+
+@contextmanager
+def trace_enqueue(backend: str, rows: Sequence[Enqueuing]) -> Iterator[None]:
+    """Wrap an enqueue with the tracers, and add their trace contexts to the rows."""
+    with ExitStack() as spans:
+        carrier: dict[str, str] = {}
+        for tracer in find_enqueue_tracers():
+            carrier |= spans.enter_context(tracer.enqueuing(backend, rows))
+        for row in rows:
+            row.metadata = with_carrier(row.metadata, carrier)
+        yield
 
 
 @contextmanager
 def trace_run(run: TracedRun) -> Iterator[Callable[[Outcome], None]]:
-    """Wrap a run with the active isolator and tracer. Their exceptions are logged, and do not affect the run."""
+    """Wrap a run with the tracers. Their exceptions are logged, and do not affect the run."""
     spans = ExitStack()
-    _call_safely(lambda: isolator and spans.enter_context(isolator(run)))
-    record_outcome = _call_safely(lambda: tracer and spans.enter_context(tracer.running(run)))
+    recorders = [_call_safely(spans.enter_context, tracer.running(run)) for tracer in tracers.values()]
+
+    def record_outcome(outcome: Outcome) -> None:
+        for record in filter(None, recorders):
+            _call_safely(record, outcome)
+
     try:
-        yield lambda outcome: _call_safely(lambda: record_outcome(outcome)) if record_outcome else None
+        yield record_outcome
     finally:
         _call_safely(spans.close)
 
 
-def _call_safely(call: Callable[[], Any]) -> Any:
+def _call_safely(call: Callable[..., Any], *args: Any) -> Any:
     try:
-        return call()
+        return call(*args)
     except Exception:  # noqa: BLE001
         log_lines.TRACER_FAILED.log_throttled("", exc_info=True)
 

@@ -5,6 +5,7 @@ import json
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
+from opentelemetry import baggage, context
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -47,11 +48,11 @@ def spans(request):
     exporter = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    tracing.use(OtelTracer(runs_are_children=request.param, provider=provider))
+    tracing.tracers["otel"] = OtelTracer(runs_are_children=request.param, provider=provider)
     SEEN.clear()
     exporter.tracer = provider.get_tracer("test")
     yield exporter
-    tracing.use(None)
+    del tracing.tracers["otel"]
 
 
 def ended(spans, kind):
@@ -238,3 +239,24 @@ def test_without_opentelemetry_one_line_says_what_to_install(monkeypatch):
     monkeypatch.setattr("django_dhara.contrib.otel.apps.find_spec", lambda name: None)
     with pytest.raises(ImproperlyConfigured, match="pip install opentelemetry-api"):
         OtelConfig.ready(type("App", (), {"name": OtelConfig.name})())
+
+
+@task
+def read_baggage():
+    SEEN.append(dict(baggage.get_all()))
+
+
+@task
+async def aread_baggage():
+    SEEN.append(dict(baggage.get_all()))
+
+
+@pytest.mark.parametrize("spans", [False, True], indirect=True)
+@pytest.mark.parametrize("function", [read_baggage, aread_baggage])
+def test_a_run_gets_the_baggage_of_its_own_enqueue(db, spans, function):
+    token = context.attach(baggage.set_baggage("shop", "north"))
+    function.using(priority=1).enqueue()
+    context.detach(token)
+    function.enqueue()
+    run_all()
+    assert SEEN == [{"shop": "north"}, {}]

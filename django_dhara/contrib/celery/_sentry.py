@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 
 def enable() -> None:
-    """Report DEAD tasks. If the SDK is too old for that, it still reports them by way of their log records."""
+    """Trace runs and report DEAD tasks. An SDK that is too old still reports them by way of their log records."""
     if _loading.is_used() and (listener := _get_listener()):
         listener.install()
+        listener.spans.install_filters()  # the worker has started already
 
 
 def isolate_eager_run(task: Task, task_id: str) -> AbstractContextManager[object]:
@@ -27,7 +28,9 @@ def isolate_eager_run(task: Task, task_id: str) -> AbstractContextManager[object
     """
     stack = ExitStack()
     if listener := _get_listener():
-        scope = stack.enter_context(listener.isolate(task.name, {"task id": task_id}))
+        from django_dhara.contrib.sentry.tracer import isolate
+
+        scope = stack.enter_context(isolate(task.name, {"task id": task_id}))
         scope.add_event_processor(listener.filter_event)  # it is not installed in a web process
     return closing(stack)
 

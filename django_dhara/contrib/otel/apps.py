@@ -21,4 +21,4 @@ class OtelConfig(AppConfig):
             )
         from django_dhara.contrib.otel.tracer import OtelTracer
 
-        tracing.use(OtelTracer(runs_are_children=project.read_with_fallbacks().trace_runs_as_children))
+        tracing.tracers["otel"] = OtelTracer(runs_are_children=project.read_with_fallbacks().trace_runs_as_children)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from opentelemetry import propagate, trace
+from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AttributeValue
@@ -28,7 +28,7 @@ _ATTRIBUTE_PREFIX = f"messaging.{SYSTEM}"
 
 
 class OtelTracer:
-    """A tracer for `tracing.use`.
+    """A tracer for `tracing.tracers`.
 
     Args:
         runs_are_children: whether a run's span is a child of the enqueue span. The two are always linked.
@@ -38,6 +38,9 @@ class OtelTracer:
     def __init__(self, *, runs_are_children: bool = False, provider: trace.TracerProvider | None = None) -> None:
         self._runs_are_children = runs_are_children
         self._tracer = trace.get_tracer("django_dhara", __version__, provider)
+
+    def traces_enqueue(self) -> bool:
+        return True
 
     @contextmanager
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> Iterator[Carrier]:
@@ -75,14 +78,30 @@ class OtelTracer:
             f"{_ATTRIBUTE_PREFIX}.function": claim.function,
             f"{_ATTRIBUTE_PREFIX}.attempt": claim.attempt,
         }
-        with self._tracer.start_as_current_span(
-            f"run {claim.queue}",
-            context=enqueue_context if self._runs_are_children else Context(),
-            kind=SpanKind.CONSUMER,
-            attributes=attributes,
-            links=[Link(enqueue_span)] if enqueue_span.is_valid else [],
-        ) as span:
+        with (
+            _use_baggage(enqueue_context),
+            self._tracer.start_as_current_span(
+                f"run {claim.queue}",
+                context=enqueue_context if self._runs_are_children else Context(),
+                kind=SpanKind.CONSUMER,
+                attributes=attributes,
+                links=[Link(enqueue_span)] if enqueue_span.is_valid else [],
+            ) as span,
+        ):
             yield lambda outcome: _set_outcome(span, run, outcome)
+
+
+@contextmanager
+def _use_baggage(source: Context) -> Iterator[None]:
+    """Make the baggage of `source` the current one. Starting a span takes only the parent span from its context."""
+    current = baggage.clear()
+    for name, value in baggage.get_all(source).items():
+        current = baggage.set_baggage(name, value, current)
+    token = context.attach(current)
+    try:
+        yield
+    finally:
+        context.detach(token)
 
 
 def _base_attributes(operation: str, operation_type: str, backend: str) -> dict[str, AttributeValue]:

@@ -18,6 +18,7 @@ from django.urls import reverse
 from django_dhara import Limit, Rate, revive
 from django_dhara.contrib.celery import Task, _lookup, _notes, exceptions, group, signals
 from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.contrib.sentry import listener
 from django_dhara.database import sql
 from django_dhara.errors import ChildDied, NotCommitted
 from django_dhara.models import Attempt, Link
@@ -29,7 +30,8 @@ from django_dhara.testing import run_all, run_one
 from tests.agreement.cases.open_transactions import leave_open
 from tests.support.admin import page_of
 from tests.support.rows import a_task, ago
-from tests.support.sentry import listening
+from tests.support.sentry import listening, tracing_to_memory
+from tests.support.traces import a_request
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db]
 
@@ -788,3 +790,13 @@ def test_a_retry_that_repeats_a_call_leaves_a_warning(app, add, either_backend, 
     run_all(raise_errors=False)
     result.refresh()
     assert [warning.kind for warning in result.warnings] == ["enqueued_before_failure"]
+
+
+def test_a_task_has_one_span_in_sentry_for_its_enqueue_and_one_for_its_run(echo, settings):
+    with tracing_to_memory(settings) as received:
+        listener.install()  # as both the app and the worker do
+        with a_request():
+            echo.delay(1)
+        run_all()
+    [publish], [run] = received.spans("queue.publish"), received.spans("queue.process")
+    assert run.parent == publish.id
