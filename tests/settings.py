@@ -71,7 +71,7 @@ if path := os.environ.get("DHARA_TEST_EVENTS"):
     report_to(path)
     INSTALLED_APPS.append("django_dhara.contrib.sentry")
     DHARA |= {"SENTRY_ATTEMPTS": "DHARA_TEST_NO_ATTEMPTS" not in os.environ}
-if dsn := os.environ.get("DHARA_TEST_TRACES"):
+if dsn := os.environ.get("DHARA_TEST_SPANS_DSN"):
     from tests.support.traces import send_to
 
     send_to(dsn, float(os.environ["DHARA_TEST_SAMPLE_RATE"]))

@@ -23,18 +23,19 @@ MAX_MINUTES = 7 * 24 * 60
 def describe(slot: TaskSlot, recurrence: Recurrence, now: datetime) -> dict[str, Any]:
     """Return the entries to store with a slot: Sentry's `monitor_config`, if the slot's task should check in."""
     patterns = project.read_with_fallbacks().sentry_monitors
-    if not any(fnmatchcase(slot.schedule, each) for each in patterns) or _is_surplus(slot.slot, recurrence, now):
+    if not any(fnmatchcase(slot.schedule, each) for each in patterns) or _is_surplus(slot, recurrence, now):
         return {}
     margin = ceil((MARGIN + recurrence.jitter) / MINUTE)
     limits = {"checkin_margin": min(margin, MAX_MINUTES), "max_runtime": MAX_MINUTES}
     return {"monitor": _describe_times(recurrence) | limits}
 
 
-def _is_surplus(slot: datetime, recurrence: Recurrence, now: datetime) -> bool:
-    """Sentry accepts six check-ins per minute, so leave out old slots, and all but the first slot of each minute."""
+def _is_surplus(slot: TaskSlot, recurrence: Recurrence, now: datetime) -> bool:
+    """Sentry accepts six check-ins per minute, so leave out old slots, and all but the first task of each minute."""
     if recurrence.interval and recurrence.interval < MINUTE:
-        return slot.timestamp() % 60 >= recurrence.interval.total_seconds() or now - slot > MARGIN
-    following = recurrence.after(slot)
+        is_repeat = slot.previous is not None and slot.previous.timestamp() // 60 == slot.slot.timestamp() // 60
+        return is_repeat or now - slot.slot > MINUTE + recurrence.jitter
+    following = recurrence.after(slot.slot)
     return following is not None and following + recurrence.jitter <= now
 
 

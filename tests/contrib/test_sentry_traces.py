@@ -206,7 +206,9 @@ NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 def describe(recurrence, slot, now=None):
-    return monitors.describe(TaskSlot("name", slot, None), recurrence, now or slot).get("monitor")
+    return monitors.describe(
+        TaskSlot("name", slot, slot - (recurrence.interval or timedelta(hours=1))), recurrence, now or slot
+    ).get("monitor")
 
 
 @pytest.mark.parametrize(("seconds", "minutes", "count"), [(1, 1, 10), (7, 1, 10), (60, 1, 10), (90, 2, 7)])

@@ -27,7 +27,7 @@ from tests.support.polling import TIMEOUT
 #: Django cannot apply them.
 SPECIAL = ("DHARA_TEST_LOG", "DHARA_TEST_SCRIPT_NAME", "DHARA_TEST_SPANS", "DHARA_TEST_EVENTS", "PROMETHEUS_")
 #: Variables that require a fresh interpreter: for a preloaded library, a worker that restarts itself, and settings.
-OWN = {"LD_PRELOAD", "DHARA_TEST_TRACES", "DHARA_TEST_SETTINGS", "DHARA_TEST_DEBUG", "SECRET_KEY"}
+OWN = {"LD_PRELOAD", "DHARA_TEST_SETTINGS", "DHARA_TEST_DEBUG", "SECRET_KEY"}
 SETTINGS = "tests.settings"
 #: A launcher serves many tests, so it must not get the variables of the one that happens to need it first.
 INHERITED = {name: value for name, value in os.environ.items() if not name.startswith(("DHARA_", "DJANGO_"))}

@@ -60,8 +60,6 @@ def imitate_sentry():
     received = Received()
 
     class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-
         def do_POST(self):
             received.add(gzip.decompress(self.rfile.read(int(self.headers["Content-Length"]))))
             self.send_response(200)

@@ -43,6 +43,12 @@ def is_in_trace() -> bool:
     return getattr(_sdk.get_current_span(), "containing_transaction", None) is not None
 
 
+def get_trace_context() -> dict[str, Any]:
+    """Return the context that links an event to the current span."""
+    source = None if _get_streaming_api() else _sdk.get_current_span()
+    return dict((source or _sdk.get_current_scope()).get_trace_context())
+
+
 @contextmanager
 def publish(name: str, data: dict[str, Any]) -> Iterator[None]:
     if not (api := _get_streaming_api()):

@@ -53,9 +53,10 @@ class SentryTracer:
                 if claim.attempt == 1 and not claim.snoozed:
                     monitors.report_run(run, "in_progress")
                 yield partial(_record_outcome, run, set_failed)
-                if run.exception is not None:  # it is reported after the span has ended
-                    scope.set_context("trace", sentry_sdk.get_current_scope().get_trace_context())
-                    run.error_scope = scope
+                trace_context = None if run.exception is None else spans.get_trace_context()
+            if trace_context is not None:  # the exception is reported after the span has ended
+                scope.set_context("trace", trace_context)
+                run.error_scope = scope
 
 
 def _describe_rows(rows: Sequence[Enqueuing]) -> dict[str, Any]:
