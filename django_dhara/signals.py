@@ -8,7 +8,6 @@ has accepted the change. They send it from a separate thread, never from the con
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
@@ -152,9 +151,6 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
 #: The alias of the backend that stores the running task.
 current_alias: ContextVar[str] = ContextVar("dhara_current_alias", default="")
-#: This event is set in worker processes, which replace repeated log records with a summary each minute. Other processes
-#: log every record.
-summaries_enabled = threading.Event()
 #: The log fields of the run for which a signal is currently being sent.
 current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
@@ -162,6 +158,11 @@ current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", de
 def is_failure_expected() -> bool:
     """Whether a signal is being sent for a run that has ended with an expected error, which is not reported."""
     return str(current_log_fields.get().get("fingerprint")).startswith(EXPECTED)
+
+
+def is_failure_counted() -> bool:
+    """Whether a signal is being sent for a failure that is part of a flood, and so is not reported by itself."""
+    return bool(current_log_fields.get().get("_is_counted"))
 
 
 def call_while_handling(error: BaseException, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:

@@ -124,6 +124,8 @@ RESOLVED = "resolved:"
 EXPECTED = f"{RESOLVED}expected:"
 #: The suffix of a task's `error_fingerprint` if its function has asked for the retry; see `Failed.is_requested`.
 REQUESTED = ":requested"
+#: In the stored message of a `Retry`, these words precede the class of the error that it wraps.
+CAUSED_BY = "caused by"
 #: The error of a message that the mail server wants to be sent again later.
 MAIL_DEFERRED = "django_dhara.mail.delivery.MessageDeferred"
 
@@ -142,6 +144,8 @@ class Error:
     breakers: tuple[str, ...] = field(default=(), compare=False, repr=False)
     #: Whether a connection limit has caused the exception. This is not stored either.
     is_at_limit: bool = field(default=False, compare=False, repr=False)
+    #: The class path of the error that a `Retry` wraps. It is stored only as a part of the message.
+    retry_cause: str = field(default="", compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,11 +91,9 @@ def _nothing_is_remembered(monkeypatch):
     """Reset the log throttles and the caches, so that one test cannot affect the next."""
     throttle = log_lines.LogThrottle
     monkeypatch.setattr(log_lines, "_throttle", throttle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS))
-    for name in "_failure_throttle", "_dead_task_throttle":
-        monkeypatch.setattr(log_receivers, name, throttle(*[log_receivers.SAME_FAILURE_SECONDS] * 2))
+    monkeypatch.setattr(log_receivers, "_logs_every_failure", False)
     monkeypatch.setattr(survey, "MIN_DEAD_ROWS", 10**12)  # an earlier test's dead rows would add queries
     caches = notify._last_sent_at, rate_tokens._declared_at, failover.primaries, failover._ranks
-    log_receivers._shown_errors.clear()
     for cache in *caches, probes._cache._results, probes._cache_without_shards._results:
         cache.clear()
 

@@ -9,6 +9,7 @@ from django_dhara.database import sql
 from django_dhara.stats import Overview
 from django_dhara.stats.catalog import TYPES
 from django_dhara.stats.endings import Ended, dead_letters
+from django_dhara.stats.failures import LAST_CAUSE
 from django_dhara.stats.recovery import LAST_ERROR
 
 
@@ -28,6 +29,11 @@ LIMIT 1
 """
 
 
+_ERROR_OF_TASK = f"""/* dhara:alert_error */
+SELECT coalesce({LAST_CAUSE}, error_class) FROM dhara_task AS task WHERE id = %(id)s
+"""
+
+
 def find_error_class(database: str, incident: Incident) -> str:
     """Return the path of the latest error's class, or "" if the problem is not about errors."""
     rows: Any = ()
@@ -36,7 +42,8 @@ def find_error_class(database: str, incident: Incident) -> str:
     elif incident.kind == "failing":
         rows = sql.on(database)(LAST_ERROR, {"function": incident.function})
     elif incident.kind in ("dead", "schedule_dead", "upstream_dead"):
-        rows = dead_letters(database, incident.function).order_by("-finished_at").values_list("error_class")[:1]
+        latest = dead_letters(database, incident.function).order_by("-finished_at").values_list("id", flat=True).first()
+        rows = sql.on(database)(_ERROR_OF_TASK, {"id": latest}) if latest else ()
     return next((path for path, *_rest in rows if path), "")
 
 

@@ -41,6 +41,7 @@ from django_dhara.states import EXPECTED, QUEUED, Discarded, Failed, Outcome, Sn
 from django_dhara.steps.running.steps import FOREVER
 from django_dhara.tasks.backends import Backend
 from django_dhara.telemetry import counters, log_lines, log_receivers, tracing
+from django_dhara.telemetry.floods import Failure, Floods, log_report, send_report
 
 Call = Callable[[], Any]
 
@@ -48,6 +49,8 @@ Call = Callable[[], Any]
 MAX_CHAINED_EXCEPTIONS = 100
 #: At most this many exceptions keep their frames' local variables while they wait to be passed to signal receivers.
 MAX_WITH_LOCALS = 10
+#: The error of a task that a rescue has made DEAD.
+_WORKER_LOST = "django_dhara.errors.WorkerLost"
 
 
 class HeldException:
@@ -107,22 +110,31 @@ def _clear_frame(frame: FrameType) -> None:
 
 
 def settled_run_signals(
-    run: Run, outcome: Outcome, state: State, raised: HeldException | None = None, *, forget: bool = True
+    run: Run,
+    outcome: Outcome,
+    state: State,
+    raised: HeldException | None = None,
+    *,
+    forget: bool = True,
+    floods: Floods | None = None,
 ) -> list[Call]:
     """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
 
     Args:
         raised: the run's exception, if it is held separately from the run.
         forget: whether the last of the returned calls drops `raised`.
+        floods: the worker's floods. Without them, every failure is reported.
     """
     calls: list[Call] = [
         partial(_call_with_log_fields, call, run, outcome, state)
-        for call in _build_signal_calls(run, outcome, state, raised or run)
+        for call in _build_signal_calls(run, outcome, state, raised or run, floods)
     ]
     return [*calls, raised.forget] if raised and forget else calls
 
 
-def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
+def _build_signal_calls(
+    run: Run, outcome: Outcome, state: State, source: Run | HeldException, floods: Floods | None
+) -> list[Call]:
     if state is State.COMPLETED:  # by far the most common case
         if not has_active_receivers(task_finished, logging.INFO):
             return []
@@ -133,13 +145,15 @@ def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | 
         case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and has_active_receivers(
             signals.attempt_failed, logging.INFO
         ):
-            calls.append(lambda: _send_failure_signals(run, outcome, state, source))
+            send = partial(_send_failure_signals, run, outcome, state, source)
+            calls.append(partial(_count_and_call, floods, log_lines.RUNS_FAILED, send))
         case _:
             pass
     if state is State.DEAD and (
         has_active_receivers(task_finished, logging.ERROR) or calls_user_code(signals.task_dead)
     ):
-        calls.append(lambda: _send_finished_signals(run, outcome, state, source))
+        send = partial(_send_finished_signals, run, outcome, state, source)
+        calls.append(partial(_count_and_call, floods, log_lines.TASKS_DEAD, send))
     elif state is State.CANCELED and has_active_receivers(signals.task_canceled, logging.INFO):
         calls.append(
             lambda: send_signal(
@@ -157,6 +171,16 @@ def _call_with_log_fields(call: Call, run: Run, outcome: Outcome, state: State) 
     finally:
         tracing.error_scope.reset(scope_token)
         signals.current_log_fields.reset(token)
+
+
+def _count_and_call(floods: Floods | None, event: log_lines.Event, send: Call) -> None:
+    """Send the signals for the failure that the current log fields describe, and mark it if it is part of a flood."""
+    fields = signals.current_log_fields.get()
+    if floods and not (event is log_lines.TASKS_DEAD and signals.is_failure_expected()):
+        error = fields.get("error_class", _WORKER_LOST), fields.get("fingerprint", _WORKER_LOST)
+        is_counted = floods.add(Failure(event, fields["function"], *error), str(fields["task_id"]))
+        signals.current_log_fields.set({**fields, "_is_counted": is_counted})  # the caller resets the variable
+    send()
 
 
 def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
@@ -267,20 +291,23 @@ def only_frees_memory(call: Call) -> bool:
 _TRACEBACK = vars(BaseException)["__traceback__"]
 
 
-def rescued_task_signals(backend: type, database: str, rescued: list[RescuedTask]) -> list[Call]:
+def rescued_task_signals(
+    backend: type, database: str, rescued: list[RescuedTask], floods: Floods | None = None
+) -> list[Call]:
     """Return the calls that send the signals for tasks that the reaper rescued. The signal thread runs them.
 
     Args:
         database: the alias of the queue's database, from which finished tasks are read.
     """
-    return [partial(_send_rescued_with_fields, backend, database, task) for task in rescued]
+    return [partial(_send_rescued_with_fields, backend, database, task, floods) for task in rescued]
 
 
-def _send_rescued_with_fields(backend: type, database: str, task: RescuedTask) -> None:
+def _send_rescued_with_fields(backend: type, database: str, task: RescuedTask, floods: Floods | None) -> None:
     log_fields = {"task_id": task.id, "function": task.function, "queue": task.queue, "state": task.state.value}
     token = signals.current_log_fields.set({**log_fields, "outcome": "lost"})
     try:
-        _send_rescued_signals(backend, database, task)
+        send = partial(_send_rescued_signals, backend, database, task)
+        _count_and_call(floods if task.state is State.DEAD else None, log_lines.TASKS_DEAD, send)
     finally:
         signals.current_log_fields.reset(token)
 
@@ -309,7 +336,7 @@ def announce_breaker(
     """Announce that a key has opened or closed. With a `report` of the failure that has opened it, that is an error."""
     fields = {**breaker_log_fields(key), "error_class": state.error_class, "task_id": state.task_id}
     if report:
-        report.send(lambda *_: log_lines.BREAKER_OPENED.log(**fields, exc_info=sys.exception()))
+        report.send(lambda *_: log_report(log_lines.BREAKER_OPENED, **fields, exc_info=sys.exception()))
     elif state.opened_at:
         replace(log_lines.BREAKER_OPENED, level=logging.WARNING).log(**fields)
     else:
@@ -322,6 +349,14 @@ def announce_breaker(
 def breaker_log_fields(key: str) -> dict[str, Any]:
     name, value = split_key(key)
     return {"limit": f"{name} for {'a hidden key' if redaction.hides_key(name, value) else value}" if value else name}
+
+
+def report_given_up(key: str, count: int, *, is_error: bool) -> None:
+    """Report how many tasks a breaker has made DEAD. Call this on the signal thread."""
+    if is_error:
+        send_report(log_lines.BREAKER_GAVE_UP, **breaker_log_fields(key), count=count)
+    else:
+        replace(log_lines.BREAKER_GAVE_UP, level=logging.WARNING).log(**breaker_log_fields(key), count=count)
 
 
 def announce_given_up(backend: type, database: str, ids: list[UUID]) -> None:

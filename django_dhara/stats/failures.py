@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 from django_dhara.database.sql import Execute, array, skip_scan
 from django_dhara.models.tasks import HAS_FAILED
-from django_dhara.states import MAIL_DEFERRED, REQUESTED
+from django_dhara.states import CAUSED_BY, MAIL_DEFERRED, REQUESTED
 from django_dhara.stats.aggregates import RANGES, read_function_totals
 from django_dhara.stats.attention_items import Level
 from django_dhara.stats.breakers import ENDED_IN_OUTAGE, IS_OUTAGE, with_outages
@@ -51,10 +51,14 @@ class FailedRuns(NamedTuple):
 
 #: These errors always ask for a retry. For others, such as Celery's, only the task's last error has a mark.
 _REQUESTS = f"('django_dhara.errors.Retry', '{MAIL_DEFERRED}')"
-#: SQL for the failures of the row `task`, apart from those.
+#: SQL for the class of the error that an attempt's `Retry` wraps, or NULL; and the same for the row `task`.
+CAUSE = rf"substring(message FROM ' [(]{CAUSED_BY} ([\w.<>]+)[)]')"
+LAST_CAUSE = f"(SELECT {CAUSE} FROM dhara_attempt WHERE task_id = task.id ORDER BY id DESC LIMIT 1)"
+#: SQL for the failures of the row `task`, apart from requests that have no cause.
 REAL_FAILURES = f"""task.failures - (SELECT count(*) FROM (
-    SELECT error_class FROM dhara_attempt WHERE task_id = task.id AND ended IN ('FAILED', 'TIMED_OUT')
-    ORDER BY id DESC LIMIT task.failures) AS run WHERE error_class IN {_REQUESTS})"""
+    SELECT error_class, message FROM dhara_attempt WHERE task_id = task.id AND ended IN ('FAILED', 'TIMED_OUT')
+    ORDER BY id DESC LIMIT task.failures) AS run
+    WHERE error_class IN {_REQUESTS} AND {CAUSE} IS NULL)"""
 _SINCE = "statement_timestamp() - make_interval(secs => %(seconds)s + 60)"
 
 _FAILED_RUNS = f"""/* dhara:stats_errors */
@@ -63,7 +67,8 @@ WITH success AS MATERIALIZED (
     WHERE minute > {_SINCE} AND function = ANY (%(functions)s::text[]) AND completed > 0 GROUP BY function
 ),
 run AS (
-    SELECT function, run.error_class, task_id, ended_at, ended_at > coalesce(success.at, '-infinity') AS stalls,
+    SELECT function, coalesce({CAUSE}, run.error_class) AS error_class, task_id, ended_at,
+           ended_at > coalesce(success.at, '-infinity') AS stalls,
            CASE WHEN {IS_OUTAGE} THEN 'outage'
                 WHEN state <> 'DEAD' AND run.error_class IN {_REQUESTS} THEN 'requested'
                 WHEN run.error_class = task.error_class AND error_fingerprint LIKE '%%{REQUESTED}' THEN 'requested'
@@ -201,12 +206,13 @@ SELECT function, coalesce(error_class, ''), count(*), min(failures), bool_or(is_
 FROM (SELECT * FROM failed LIMIT {MAX_FUNCTIONS}) AS failed
 CROSS JOIN LATERAL (
     SELECT *, count(*) OVER () = {MAX_TASKS} AS is_capped FROM (
-        SELECT error_class, failures FROM (
+        SELECT coalesce({LAST_CAUSE}, error_class) AS error_class, failures FROM (
             SELECT id, backend, line, error_class, error_fingerprint, failures, snoozed,
                    lease - (state = 'RUNNING')::int AS last_run FROM dhara_task
             WHERE {HAS_FAILED} AND (backend, function) = (failed.backend, failed.function) AND failures >= %(failures)s
             ORDER BY backend, function, failures LIMIT {10 * MAX_TASKS}) AS task
-        WHERE coalesce(error_class NOT IN {_REQUESTS}, true) AND {REAL_FAILURES} >= %(failures)s
+        WHERE (coalesce(error_class NOT IN {_REQUESTS}, true) OR {LAST_CAUSE} IS NOT NULL)
+          AND {REAL_FAILURES} >= %(failures)s
           AND (snoozed = 0 OR (SELECT lease FROM dhara_attempt WHERE task_id = task.id ORDER BY id DESC LIMIT 1)
                               >= last_run) AND NOT {ENDED_IN_OUTAGE}
         LIMIT {MAX_TASKS}) AS few) AS task

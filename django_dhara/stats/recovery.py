@@ -14,6 +14,7 @@ from django_dhara.database import sql
 from django_dhara.models import Minute, Task
 from django_dhara.states import State
 from django_dhara.stats.current import COUNT_LIMIT
+from django_dhara.stats.failures import CAUSE
 from django_dhara.stats.rules import FAILED_SHARE
 
 
@@ -43,8 +44,8 @@ def read_runs(database: str, functions: Collection[str]) -> dict[str, list[Runs]
 
 # No index leads from a function to its attempts, so only the newest are read.
 LAST_ERROR = f"""/* dhara:alert_error */
-SELECT error_class, ended_at
-FROM (SELECT id, task_id, error_class, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {COUNT_LIMIT}) AS run
+SELECT coalesce({CAUSE}, error_class), ended_at
+FROM (SELECT id, task_id, error_class, message, ended_at FROM dhara_attempt ORDER BY id DESC LIMIT {COUNT_LIMIT}) AS run
 WHERE (SELECT function FROM dhara_task WHERE id = run.task_id) = %(function)s ORDER BY id DESC LIMIT 1
 """
 

@@ -2,19 +2,16 @@
 
 Workers log their own events to `django_dhara.worker`. docs/reference/log-events.md lists all events.
 
-Successful runs are not logged here: at thousands of tasks a second, logging would cost more than running them. Runs
-that fail in the same way are logged once, and then counted until the worker's next summary. With DEBUG, the
-first of them has its traceback.
+Successful runs are not logged here: at thousands of tasks a second, logging would cost more than running them. Nor are
+the failures that `floods.py` has counted. With DEBUG, a failed run that will be retried has its traceback.
 
 Django's own receiver of `task_finished` logs DEAD tasks at ERROR to `django.tasks`. A filter adds our event name and
-fields to its records. If several tasks die with the same error, only the first in each minute is logged with a
-traceback.
+fields to its records.
 """
 
 from __future__ import annotations
 
 import logging
-import re
 import sys
 from typing import Any
 
@@ -22,35 +19,26 @@ from django.conf import settings
 from django.dispatch import Signal, receiver
 
 from django_dhara import signals
-from django_dhara.states import EXPIRED, Error
-from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_lines import Event, LogThrottle
+from django_dhara.states import EXPIRED
+from django_dhara.telemetry import floods, log_lines
+from django_dhara.telemetry.log_lines import Event
 from django_dhara.telemetry.optimizations import is_usable
 
-#: Identical failures of a function are logged in full at most once in this many seconds.
-SAME_FAILURE_SECONDS = 60.0
-_failure_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
-_dead_task_throttle = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
-#: The keys of the errors whose traceback has been logged because DEBUG is on.
-_shown_errors: set[str] = set()
+_logs_every_failure = False
 
 
 @receiver(signals.attempt_failed)
 def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: float | None, **kwargs: Any) -> None:
-    function = task_result.task.module_path
-    suppressed_count = _check_throttle(_failure_throttle, function, error.class_path, error.fingerprint)
-    if suppressed_count is None:
+    if _is_left_out():
         return
-    if suppressed_count:
-        _log_repeated(function, error.class_path, error.fingerprint, suppressed_count)
     then = "it will not run again" if delay is None else f"it will run again in {delay:.1f} s"
-    shows_traceback = settings.DEBUG and delay is not None and _is_new_error(error_key(function, error))
+    shows_traceback = settings.DEBUG and delay is not None and not signals.is_failure_counted()
     fields = _failure_fields(task_result, error, delay)
     log_lines.RUN_FAILED.log(**fields, then=then, exc_info=sys.exception() if shows_traceback else None)
 
 
 def log_task_failing(task_result: Any, error: Any, delay: float) -> None:
-    log_lines.TASK_FAILING.log(**_failure_fields(task_result, error, delay), exc_info=sys.exception())
+    floods.log_report(log_lines.TASK_FAILING, **_failure_fields(task_result, error, delay), exc_info=sys.exception())
 
 
 def _failure_fields(task_result: Any, error: Any, delay: float | None) -> dict[str, Any]:
@@ -67,38 +55,14 @@ def _failure_fields(task_result: Any, error: Any, delay: float | None) -> dict[s
     }
 
 
-def error_key(function: str, error: Error) -> str:
-    """Identify an error for reporting. Unlike its fingerprint, this tells two lines of the task's function apart."""
-    lines = re.findall(rf"line (\d+), in {re.escape(function.rpartition('.')[2])}$", error.traceback, re.MULTILINE)
-    is_timeout = error.class_path in ("django_dhara.errors.TaskTimeout", "django_dhara.errors.SoftTimeout")
-    return f"{function} {error.fingerprint} {lines[-1] if lines and not is_timeout else ''}"
-
-
-def _is_new_error(key: str) -> bool:
-    is_new = key not in _shown_errors
-    _shown_errors.add(key)
-    return is_new
-
-
 def log_every_failure() -> None:
-    """Log every failure individually instead of summarizing repeats. In development, each run should be visible."""
-    global _failure_throttle, _dead_task_throttle
-    _failure_throttle, _dead_task_throttle = LogThrottle(0, 0), LogThrottle(0, 0)
+    """Log the failures of a flood too. In development, each run should be visible."""
+    global _logs_every_failure
+    _logs_every_failure = True
 
 
-def _check_throttle(throttle: LogThrottle, *key: str) -> int | None:
-    return throttle.due(key) if signals.summaries_enabled.is_set() else 0
-
-
-@receiver(signals.summed_up)
-def log_repeated_failures(sender: type, **kwargs: Any) -> None:
-    """Whenever a worker logs its summary, also log the number of failures that were not logged individually."""
-    for (function, error_class, fingerprint), count in _failure_throttle.flush():
-        _log_repeated(function, error_class, fingerprint, count)
-
-
-def _log_repeated(function: str, error_class: str, fingerprint: str, count: int) -> None:
-    log_lines.RUNS_FAILED.log(function=function, error_class=error_class, fingerprint=fingerprint, count=count)
+def _is_left_out() -> bool:
+    return signals.is_failure_counted() and not _logs_every_failure
 
 
 @receiver(signals.task_canceled)
@@ -134,7 +98,7 @@ class EventFieldsFilter(logging.Filter):
         event = _EVENTS.get(record.funcName)
         if event is not None and isinstance(record.args, tuple) and len(record.args) == 3:
             self._add_fields(record, log_lines.TASK_DEAD if record.levelno >= logging.ERROR else event, record.args)
-        return not (record.levelno >= logging.ERROR and signals.is_failure_expected())
+        return not (record.levelno >= logging.ERROR and (signals.is_failure_expected() or _is_left_out()))
 
     def _add_fields(self, record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
         fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
@@ -143,14 +107,6 @@ class EventFieldsFilter(logging.Filter):
             setattr(record, log_lines.attribute_name(name), log_lines.to_log_value(value))
         if record.exc_info == (None, None, None):  # the worker was lost; this would be printed as "NoneType: None"
             record.exc_info = None
-        fingerprint = fields.get("fingerprint")
-        if (
-            event is log_lines.TASK_DEAD
-            and fingerprint
-            and _check_throttle(_dead_task_throttle, args[1], fingerprint) is None
-        ):
-            record.exc_info = None
-            record.msg = f"{record.msg} (same traceback as in an earlier record with fingerprint {fingerprint})"
 
 
 _event_fields_filter = EventFieldsFilter()

@@ -38,7 +38,7 @@ from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.claim.listening import ListeningSession
 from django_dhara.worker.claims import ClaimCoordinator
-from django_dhara.worker.control import log_queue, private_apis, registration
+from django_dhara.worker.control import admin_mail, log_queue, private_apis, registration
 from django_dhara.worker.control.burst import LOCK_POLL_SECONDS, Burst
 from django_dhara.worker.control.burst import MAX_WAIT_SECONDS as BURST_WAIT_SECONDS
 from django_dhara.worker.control.commands import Commands
@@ -239,16 +239,18 @@ class Worker:
         capture.install()
         self._send_signal(signals.worker_started)
         isolation.remember_decimal_context()
-        signals.summaries_enabled.set()
         try:
-            with self._waker.on_signals(self.on_signal, self.stop_signals), self._redirect_logs():
+            with (
+                self._waker.on_signals(self.on_signal, self.stop_signals),
+                self._redirect_logs(),
+                admin_mail.send_in_background(self.exit_deadline.seconds_left),
+            ):
                 try:
                     with self.exit_deadline.suspended():
                         self._serve()
                 finally:
                     self._close()
         finally:
-            signals.summaries_enabled.clear()
             self.heartbeat_file.end()
             self._waker.close()
             self._send_signal(signals.worker_stopped)
@@ -493,7 +495,7 @@ class Worker:
         if self._runs.endings:
             log_lines.OUTCOMES_UNWRITTEN.log(worker=self.registration.name, count=len(self._runs.endings))
             self.exit_code = 1
-        self._summary.log_summary()
+        self._summary.log_summary(is_final=True)
 
     def _close(self) -> None:
         self._runs.close(self.exit_deadline.seconds_left)
@@ -567,7 +569,7 @@ class Worker:
                 self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, outcome))
             counters.RESCUED.add(self.wanted.backend, task.queue)
         self._runs.run_on_signal_thread(
-            *announcements.rescued_task_signals(type(self.backend), self.options.database, rescued)
+            *announcements.rescued_task_signals(type(self.backend), self.options.database, rescued, self._runs.floods)
         )
         self._releaser.rescued([task.id for task in rescued])
 

@@ -29,6 +29,7 @@ from django_dhara.run.stops import Place, Stop
 from django_dhara.run.threads import timeouts
 from django_dhara.states import Discarded, Failed, HandedBack, Outcome, TimedOut
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.floods import Floods
 from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.claim.prefetch import Demand, Load, UnknownFunctions
 from django_dhara.worker.control.waker import Waker
@@ -99,6 +100,8 @@ class ClaimedRuns:
         self._phases: dict[Run, Phase] = {}
         #: How many runs have ever entered the table.
         self.total = 0
+        #: The errors of recent runs. Only the signal thread uses them.
+        self.floods = Floods()
         #: The outcomes and exceptions of the ENDED runs.
         self.endings = Endings()
         self._exceptions: dict[Run, HeldException] = {}

@@ -302,7 +302,9 @@ class Settler:
         raised = self._runs.pop_exception(run)
         self.breakers.add(run, ending.outcome, state, raised)
         self._runs.run_on_signal_thread(
-            *announcements.settled_run_signals(run, ending.outcome, state, raised, forget=False),
+            *announcements.settled_run_signals(
+                run, ending.outcome, state, raised, forget=False, floods=self._runs.floods
+            ),
             *self.failures.add(run, ending.outcome, state, raised),
         )
 
@@ -310,7 +312,8 @@ class Settler:
         """Report the death of a shared child in the same way as that of a worker."""
         task = RescuedTask(run.claim.id, run.claim.function, run.claim.queue, state)
         counters.RESCUED.add(run.alias, task.queue)
-        self._runs.run_on_signal_thread(*announcements.rescued_task_signals(run.backend, run.options.database, [task]))
+        calls = announcements.rescued_task_signals(run.backend, run.options.database, [task], self._runs.floods)
+        self._runs.run_on_signal_thread(*calls)
 
     def _on_unstorable(self, run: Run, error: Exception) -> None:
         """Handle a run whose outcome cannot be stored. Retry the write after a pause, until the lease expires."""

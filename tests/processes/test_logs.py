@@ -116,13 +116,14 @@ def test_identical_deaths_log_one_line_each_and_only_one_traceback(crew, databas
     assert worker.stop() == 0
     lines = told(worker)
     dead = [each for each in lines if each.get("event") == "task.dead"]
-    assert len(dead) == 1000
+    counts = [each["count"] for each in lines if each.get("event") == "task.dead.repeated"]
+    assert (len(dead), sum(counts)) == (3, 997)
     assert {each["level"] for each in dead} == {"ERROR"}
-    assert sum("exception" in each for each in lines) == 1
+    assert sum("exception" in each for each in lines) == 3
     failed = [each for each in lines if each.get("event") == "run.failed"]
     repeated = [each for each in lines if each.get("event") == "run.failed.repeated"]
     assert len(failed) + sum(each["count"] for each in repeated) == 1000
-    assert len(failed) + len(repeated) <= 4
+    assert len(failed) == 3
 
 
 def test_an_unreachable_database_does_not_flood_the_log(crew, database, proxy):

@@ -3,7 +3,7 @@
 import sentry_sdk
 
 from django_dhara import signals
-from django_dhara.contrib.sentry import listener, reports
+from django_dhara.contrib.sentry import listener
 from django_dhara.telemetry import tracing
 from tests.support.observers import report_to
 

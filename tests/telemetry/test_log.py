@@ -37,13 +37,6 @@ class Clock:
         return self.now
 
 
-@pytest.fixture(autouse=True)
-def _repeats_are_summarized():
-    signals.summaries_enabled.set()
-    yield
-    signals.summaries_enabled.clear()
-
-
 def fail(function="shop.tasks.mail", **error):
     """Sends the signal that a worker sends for a failed run."""
 
@@ -207,27 +200,8 @@ def test_python_json_logger_sees_the_fields_too(caplog):
 # ------------------------------------------------------------------------------------------------------------- quietly
 
 
-def test_a_thousand_failures_of_one_kind_are_two_lines(caplog):
-    caplog.set_level(logging.INFO, "django_dhara")
-    for number in range(1000):
-        fail(message=f"order {number}")
-    fail(fingerprint="f2")
-    assert [record.dhara_event for record in caplog.records] == ["run.failed"] * 2
-    signals.send_signal(signals.summed_up, DharaBackend, worker="w", settled=1001, failed=1001)
-    [record] = caplog.records[2:]
-    assert (record.dhara_event, record.dhara_count, record.dhara_fingerprint) == ("run.failed.repeated", 999, "f1")
-
-
-def test_the_first_failure_after_a_summary_is_logged_in_full(caplog):
-    caplog.set_level(logging.INFO, "django_dhara")
-    for _ in range(2):
-        fail()
-        signals.send_signal(signals.summed_up, DharaBackend, worker="w", settled=1, failed=1)
-    assert [record.dhara_event for record in caplog.records] == ["run.failed"] * 2
-
-
 @pytest.mark.parametrize("apps_are_reloaded", [False, True])
-def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, settings, apps_are_reloaded):
+def test_a_dead_task_is_an_error(db, caplog, settings, apps_are_reloaded):
     if apps_are_reloaded:
         settings.INSTALLED_APPS = [*settings.INSTALLED_APPS]  # Django calls ready() of each app again
     for _ in range(20):
@@ -237,8 +211,7 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
     assert {record.name for record in dead} == {DJANGOS_LOGGER}
     assert {record.dhara_event for record in dead} == {"task.dead"}
     assert len({record.dhara_task_id for record in dead}) == 20
-    assert [bool(record.exc_info) for record in dead] == [True] + [False] * 19
-    assert dead[0].dhara_fingerprint in dead[1].getMessage()
+    assert all(record.exc_info for record in dead)
 
 
 def test_a_task_that_died_without_an_exception_has_no_empty_traceback(db, caplog):
@@ -253,7 +226,6 @@ def test_a_task_that_died_without_an_exception_has_no_empty_traceback(db, caplog
 
 def test_every_failure_is_logged_outside_a_worker(db, caplog):
     caplog.set_level(logging.INFO, "django_dhara")
-    signals.summaries_enabled.clear()
     for _ in range(2):
         tasks.fail.using(max_attempts=1).enqueue()
     run_all(raise_errors=False)

@@ -7,6 +7,7 @@ from copy import copy
 from typing import Any
 
 import sentry_sdk
+from django.dispatch import receiver
 from sentry_sdk.scope import Scope, use_isolation_scope
 
 from django_dhara import signals
@@ -14,34 +15,58 @@ from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.encoding.typed import to_plain
 from django_dhara.tasks.sensitive import hide_secrets
-from django_dhara.telemetry import log_lines, tracing
+from django_dhara.telemetry import floods, log_lines, tracing
 
 
 def is_reported_already(record: object) -> bool:
     """Return whether a log record is about a failure that this module reports itself."""
     name = getattr(record, "dhara_event", "")
     is_dead_task = name == log_lines.TASK_DEAD.name and hasattr(record, "dhara_outcome")
-    others = log_lines.TASK_FAILING, log_lines.BREAKER_OPENED, log_lines.CELERY_EAGER_FAILED
+    others = (
+        log_lines.TASKS_DEAD,
+        log_lines.TASK_FAILING,
+        log_lines.BREAKER_OPENED,
+        log_lines.BREAKER_GAVE_UP,
+        log_lines.CELERY_EAGER_FAILED,
+    )
     return is_dead_task or any(name == event.name for event in others)
 
 
 def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a DEAD task to Sentry. This is a receiver for `task_dead`."""
-    if not signals.is_failure_expected():
+    if not (signals.is_failure_expected() or signals.is_failure_counted()):
         _send_event(task_result, "error")
 
 
 def report_failing(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a lasting failure to Sentry. This is a receiver for `task_failing`."""
-    sentry_sdk.flush(timeout=2)  # the client drops events while its queue is full, and this one is not repeated soon
     # Sentry drops an exception that it has got before, as it has from `report_failed`.
     _send_event(task_result, "error", with_exception=not project.read_with_fallbacks().sentry_attempts)
 
 
 def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
     """Report a failed attempt to Sentry. The last attempt is skipped, because `report_dead` reports it."""
-    if delay is not None:
+    if delay is not None and not signals.is_failure_counted():
         _send_event(task_result, "warning")
+
+
+@receiver(floods.reported)
+def report_count(sender: None, *, event: log_lines.Event, fields: dict[str, Any], **kwargs: Any) -> None:
+    """Report a number of failures. The count of a flood joins the issue of its first failures."""
+    is_attempts = event is log_lines.RUNS_FAILED
+    if is_attempts and not project.read_with_fallbacks().sentry_attempts:
+        return
+    values = {name: log_lines.to_log_value(value) for name, value in fields.items()}
+    with use_isolation_scope(_scope_without_breadcrumbs()), sentry_sdk.new_scope() as scope:
+        scope.set_context("dhara", values)
+        scope.add_event_processor(arguments.without_arguments)
+        if function := fields.get("function"):
+            scope.set_transaction_name(function, source="task")
+            scope.set_tags({"dhara.function": function, "dhara.error": fields["error_class"]})
+            scope.fingerprint = ["django_dhara", function, fields["fingerprint"]]
+        else:
+            scope.fingerprint = ["django_dhara", event.name, values["limit"]]
+        scope.capture_message(event.text % values, level="warning" if is_attempts else "error")
 
 
 def report_error(error: Exception) -> None:

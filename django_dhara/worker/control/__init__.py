@@ -11,6 +11,7 @@ stop_signals.py  tells a second signal from a repeat of the first
 drain.py         how the worker stops
 exit_deadline.py when a stopping worker must have exited
 burst.py         when a `--burst` worker exits
+admin_mail.py    sends the mail to `ADMINS` in the background
 summary.py       statistics, and the summary in the log
 log_queue.py     passes log records to the signal thread
 """

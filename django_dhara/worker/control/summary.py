@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import NamedTuple
 
@@ -48,6 +49,7 @@ class Summary:
         runs: ClaimedRuns,
     ) -> None:
         self._backend, self._worker, self._recorder = backend, worker, recorder
+        self._floods, self._signal_thread = runs.floods, runs.dispatcher.signal_thread
         self._count, self._run_on_signal_thread = count, runs.run_on_signal_thread
         #: When to write next, by the monotonic clock.
         self.due_at = monotonic() + STATS_SECONDS
@@ -63,11 +65,12 @@ class Summary:
             self._summary_at = now + SUMMARY_SECONDS
             self.log_summary()
 
-    def log_summary(self) -> None:
-        """Log how many runs were settled since the last summary, and send the summary signal."""
+    def log_summary(self, *, is_final: bool = False) -> None:
+        """Log how many runs were settled since the last summary, report floods, and send the summary signal."""
         settled_count, failed_count = self._count()
         if settled_count:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled_count, failed=failed_count)
+        self._signal_thread.submit_record(partial(self._floods.report_counts, is_final=is_final))
         self._run_on_signal_thread(
             *announcements.summary_signals(self._backend, self._worker, settled_count, failed_count)
         )

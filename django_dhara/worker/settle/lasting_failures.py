@@ -16,10 +16,9 @@ from django_dhara.database.sql import Execute
 from django_dhara.limits import breakers
 from django_dhara.run.announcements import Call, FailureReport, HeldException
 from django_dhara.run.state import Run
-from django_dhara.states import EXPECTED, QUEUED, Failed, Outcome, State, TimedOut
+from django_dhara.states import EXPECTED, QUEUED, Error, Failed, Outcome, State, TimedOut
 from django_dhara.stats import Recorder, failures
 from django_dhara.stats.rules import FAILED_RUNS
-from django_dhara.telemetry.log_receivers import error_key
 
 #: How often the failures are checked, and for how long each of them is. A function's first failures get one such
 #: interval to be cured by their retries.
@@ -69,10 +68,11 @@ class LastingFailures:
         release: list[Call] = [raised.forget] if raised else []
         if not (self._threshold and state in QUEUED and isinstance(outcome, Failed | TimedOut)):
             return release
-        key, now = f"{run.alias} {error_key(run.claim.function, outcome.error)}", monotonic()
+        key, now = f"{run.alias} {run.claim.function} {outcome.error.fingerprint}", monotonic()
         earlier, has_many = self._candidates.get(key), run.claim.failures + 1 >= self._threshold
         is_outranked = earlier and (earlier.has_many_failures or (earlier.has_locals and not has_many))
-        is_expected = outcome.is_requested or outcome.keeps_attempt or outcome.error.fingerprint.startswith(EXPECTED)
+        is_polling = outcome.is_requested and not outcome.error.retry_cause
+        is_expected = is_polling or outcome.keeps_attempt or outcome.error.fingerprint.startswith(EXPECTED)
         if is_expected or now < self._ignored_until.get(key, 0.0) or is_outranked:
             return release
         first_at, count = (earlier.first_at, earlier.count + 1) if earlier else (now, 1)
@@ -119,8 +119,7 @@ class LastingFailures:
         failing = failures.find_failing(execute, runs[0].alias, {run.claim.function for run in runs})
         for key, report in reports.items():
             function = failing.get(report.run.claim.function)
-            groups = {(each.error_class, each.fate) for each in function.sample} if function else ()
-            if (report.outcome.error.class_path, "unfinished") in groups:  # a dead task has its own report
+            if function and any(_includes(group, report.outcome.error) for group in function.sample):
                 self._report(execute, key)
 
     def _report(self, execute: Execute, key: str) -> None:
@@ -133,6 +132,13 @@ class LastingFailures:
         has_turn = turns.take_turn(execute, key, max(gap, MIN_GAP_SECONDS))
         report, self._ignored_until[key] = self._candidates.pop(key).report, now + MIN_GAP_SECONDS
         self._run_on_signal_thread(*([report.send] if has_turn else []), report.forget)
+
+
+def _includes(group: failures.FailedRuns, error: Error) -> bool:
+    """Return whether a group of failed runs shows that an error lasts. A dead task has its own report."""
+    if group.error_class != (error.retry_cause or error.class_path):
+        return False
+    return group.fate == "unfinished" or bool(error.retry_cause and group.waiting)
 
 
 def _has_opened_breaker(execute: Execute, report: FailureReport) -> bool:

@@ -10,12 +10,10 @@ from io import StringIO
 from pathlib import Path
 from textwrap import indent
 
-import django
 import pytest
 from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connections
-from django.utils.log import AdminEmailHandler
 from psycopg import IsolationLevel
 
 from django_dhara.contrib import celery
@@ -917,17 +915,13 @@ def test_the_project_has_to_decide_on_sizes_the_drain_and_loggers(app, settings,
     assert [*check_settings()] == []
 
 
-def test_eager_mode_and_mail_to_the_admins_are_announced(app, settings, monkeypatch):
+def test_eager_mode_is_announced(app):
     def mentions(text):
         return any(text in message.msg for message in check_settings())
 
-    monkeypatch.setattr(logging.getLogger("django"), "handlers", [AdminEmailHandler()])
-    assert not mentions("ADMINS") | mentions("eager")
-    settings.ADMINS, app.conf.task_always_eager = ["admin@example.com"], True
+    assert not mentions("eager")
+    app.conf.task_always_eager = True
     assert mentions("eager")
-    for propagates in True, False:
-        monkeypatch.setattr(logging.getLogger("django.tasks"), "propagate", propagates)
-        assert mentions("ADMINS") == (propagates and django.VERSION >= (6, 0))
 
 
 @pytest.mark.parametrize(

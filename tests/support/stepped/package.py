@@ -15,7 +15,7 @@ from django_dhara.progress import reports
 from django_dhara.run import interrupts
 from django_dhara.run.connections import isolation
 from django_dhara.run.threads.async_executor import AsyncExecutor
-from django_dhara.telemetry import log_lines, log_receivers
+from django_dhara.telemetry import log_lines
 from django_dhara.worker.claim.suspects import Suspects
 from django_dhara.worker.control import waker
 from django_dhara.worker.lease.lease_backup import LeaseBackup
@@ -93,10 +93,8 @@ def _replace_remembered_times(patch, scheduler):
         (token_waiter, "_spare_tokens", []),
     ):
         patch.setattr(module, name, empty)
-    for module in log_lines, log_receivers:
-        for name, old in list(vars(module).items()):
-            if isinstance(old, log_lines.LogThrottle):
-                patch.setattr(module, name, log_lines.LogThrottle(old._pause, old._max_pause, scheduler.monotonic))
+    throttle = log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS, scheduler.monotonic)
+    patch.setattr(log_lines, "_throttle", throttle)
 
 
 def _replace_operating_system(patch, scheduler):

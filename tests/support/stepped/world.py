@@ -10,7 +10,7 @@ import pytest
 import time_machine
 from django.db import connections
 
-from django_dhara import models, signals
+from django_dhara import models
 from django_dhara.compat import task_backends
 from django_dhara.durations import jitter
 from django_dhara.management.commands.dhara_worker import Command
@@ -144,7 +144,6 @@ class World:
             run.orders.append(None)
         if not self.scheduler.run(MINUTE, until=lambda: not self.scheduler.threads, step=1):
             self.run_until(lambda: not self.scheduler.threads, within=7 * DAY, step=HOUR)
-        signals.summaries_enabled.clear()
 
 
 class Worker:
@@ -166,8 +165,6 @@ class Worker:
         finally:
             connections.close_all()
             self.process.has_database = False  # a real process would take its remaining threads with it
-        if any(worker.exit_code is None for worker in self._world.workers):
-            signals.summaries_enabled.set()  # the workers share this flag, and each clears it when it exits
 
     @property
     def id(self):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -13,13 +12,11 @@ from inspect import ismethod
 from pathlib import Path
 from typing import Any
 
-import django
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Info, Warning
 from django.db import connections
 from django.template import engines
-from django.utils.log import AdminEmailHandler
 from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
@@ -29,6 +26,7 @@ from django_dhara.contrib.celery._audit import calls, handlers, hooks, names, ov
 from django_dhara.contrib.celery._audit.module import PACKAGE, Finding, Module
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.tasks import sources
+from django_dhara.telemetry.floods import TASKS_LOGGER
 
 #: A line with this comment is not reported.
 CHECKED = "# dhara: checked"
@@ -182,15 +180,10 @@ def _check_repeated_methods() -> Iterator[CheckMessage]:
 
 
 def _check_logging() -> Iterator[CheckMessage]:
-    name = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
-    has_mail = any(isinstance(handler, AdminEmailHandler) for handler in logging.getLogger("django").handlers)
-    if settings.ADMINS and has_mail and name == "django.tasks" and logging.getLogger(name).propagate:
-        hint = f"To prevent that, give the logger {name!r} its own handlers and 'propagate': False."
-        yield Warning("Django mails the ADMINS about each task that fails.", hint=hint, id="dhara.W149")
     loggers: Any = (settings.LOGGING or {}).get("loggers", {})
     for logger in () if "django_dhara" in loggers else loggers:
         if str(logger).split(".")[0] == "celery" and logger != "celery.task" and loggers[logger].get("handlers"):
-            hint = f"Also add its handlers to 'django_dhara' and {name!r}. Their records have other texts and fields."
+            hint = f"Also add its handlers to 'django_dhara' and {TASKS_LOGGER!r}, whose records have other texts."
             yield Warning(f"A worker's own messages do not go to the logger {logger!r}.", hint=hint, id="dhara.W149")
 
 
