@@ -10,6 +10,7 @@
     delete.py       deletes schedules together with their history
     tick.py         enqueues the tasks of the slots that are due
     slots.py        finds the due slots, and stores a task's slot in its metadata
+    monitors.py     describes a schedule for Sentry's cron monitors
 
 `cron()` and `every()` are defined in `tasks/recurrence.py`.
 
