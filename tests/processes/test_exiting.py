@@ -185,7 +185,7 @@ def test_receivers_get_the_rest_of_the_stop(crew, database, complete, go):
     for_as_long_as(3, lambda: worker.lives)
     go.touch()
     assert worker.ends() == 0
-    assert worker.log.count("received") == worker.log.count("state=FAILED") == 30
+    assert (worker.log.count("received"), worker.log.count("state=FAILED")) == (30, 3)
     assert "have not been handled" not in worker.log
 
 
@@ -196,19 +196,19 @@ def test_signals_that_are_dropped_after_a_second_stop_signal_are_counted(crew, d
     worker.signal(signal.SIGTERM)
     until(lambda: database.value("SELECT stopped_at FROM dhara_worker"))
     assert worker.interrupt() == 0
-    # Three `task_dead`, two `attempt_failed`, `worker_stopping` and `summed_up`.
-    assert "7 signal(s) or log record(s) have not been handled" in worker.log
+    # Three `task_dead`, two `attempt_failed` and `worker_stopping`.
+    assert "6 signal(s) or log record(s) have not been handled" in worker.log
     assert "is draining" in worker.log
 
 
 def test_the_log_continues_without_a_stuck_handler_until_it_returns(crew, database, complete, go):
     worker = crew.start()
     complete("hang_in", "handler", str(go), IMPATIENT)
-    let_die(database, 20)
-    until(lambda: worker.log.count("state=FAILED") == 19)
+    let_die(database, 2)
+    until(lambda: worker.log.count("state=FAILED") == 1)
     assert worker.log.count("The log handler Hanging has not returned") == 1
     go.touch()
-    worker.says("Hanging missed 19 record(s)")
+    worker.says("Hanging missed 1 record(s)")
     [task] = let_die(database, 1)
     worker.says(f"handled Task id={task}")
 

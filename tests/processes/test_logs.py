@@ -104,7 +104,7 @@ def test_every_run_is_logged_at_debug_level(crew, database):
     assert 0 <= line["duration"] < 5
 
 
-def test_identical_deaths_log_one_line_each_and_only_one_traceback(crew, database):
+def test_identical_deaths_are_logged_a_few_times_and_then_counted(crew, database):
     for _ in range(10):
         database.rows(
             "INSERT INTO dhara_task (id, backend, queue, function, payload, max_attempts) "

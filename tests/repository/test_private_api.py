@@ -1535,6 +1535,14 @@ def test_the_string_literals_of_a_function_can_be_listed_with_their_lines():
     assert found == [("LOAD_CONST", 2)]
 
 
+@relies_on("Python", "dis", "encoding/tracebacks.py")
+def test_the_values_of_a_line_can_be_listed_without_its_jumps():
+    """They identify an error whose source cannot be read."""
+    instructions = dis.get_instructions(compile("if order: ship", "<task>", "exec"))
+    values = [each.argval for each in instructions if each.opcode not in dis.hasjrel]
+    assert [value for value in values if isinstance(value, str)] == ["order", "ship"]
+
+
 @relies_on("Python", "dis.opname", "run/announcements.py")
 def test_a_suspended_generator_survives_the_clearing_of_frames():
     """The frames of an error are cleared to free memory. Before Python 3.13, that would close a suspended generator."""

@@ -503,7 +503,7 @@ def test_the_all_clear_says_if_the_task_has_died(world, alerts):
 
 
 @pytest.mark.parametrize("debug", [True, False])
-def test_in_development_the_first_failure_with_each_error_has_its_traceback(world, caplog, settings, debug):
+def test_in_development_the_first_failures_with_each_error_have_tracebacks(world, caplog, settings, debug):
     settings.DEBUG = debug
     world.configure(REPORT_AFTER_FAILURES=0)
     work.enqueue("key"), work.enqueue("key"), work.enqueue("name")
@@ -512,7 +512,7 @@ def test_in_development_the_first_failure_with_each_error_has_its_traceback(worl
     records = [each for each in caplog.records if getattr(each, "dhara_event", "") == "run.failed"]
     assert len(records) > 2
     shown = [(each.exc_info[0].__name__, each.dhara_attempt) for each in records if each.exc_info]
-    assert sorted(shown) == ([("KeyError", 1), ("NameError", 1)] if debug else [])
+    assert Counter(name for name, _ in shown) == ({"KeyError": 3, "NameError": 3} if debug else {})
 
 
 # ------------------------------------------------------------------------------------------------------ a healthy site
