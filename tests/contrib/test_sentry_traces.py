@@ -2,6 +2,7 @@
 
 import json
 from datetime import UTC, datetime, timedelta
+from threading import Event
 from uuid import UUID, uuid4
 
 import pytest
@@ -20,8 +21,9 @@ from django_dhara.schedules.slots import TaskSlot
 from django_dhara.telemetry import tracing
 from django_dhara.testing import run_all
 from tests.app import tasks
+from tests.support.polling import until
 from tests.support.sentry import tracing_to_memory
-from tests.support.traces import HAS_TRANSACTIONS, a_request
+from tests.support.traces import HAS_TRANSACTIONS, a_request, imitate_sentry
 
 pytestmark = [pytest.mark.oldest, pytest.mark.django_db]
 
@@ -229,3 +231,21 @@ def test_slugs_are_valid_and_distinct():
     slugs = {build_slug(name) for name in ("a" * 60, "b" + "a" * 60, "夜", "朝", "a/b", "a+b", "12", "_a", "a")}
     assert len(slugs) == 9
     assert all(len(slug) <= 50 and slug.isascii() and slug == slug.strip("-_") and not slug.isdigit() for slug in slugs)
+
+
+def test_an_error_arrives_although_traces_have_filled_the_clients_queue(settings):
+    may_send = Event()
+    with tracing_to_memory(settings), imitate_sentry() as (dsn, received), sentry_sdk.new_scope() as scope:
+        options = {"http_proxy": "", "_experiments": {"transport_compression_algo": "gzip"}}
+        client = sentry_sdk.Client(dsn, traces_sample_rate=1, default_integrations=False, **options)
+        scope.set_client(client)
+        for _ in range(200):
+            client.transport._worker.submit(may_send.wait)
+        try:
+            tasks.fail.using(max_attempts=1).enqueue()
+            run_all(raise_errors=False)
+            until(lambda: received.of("event"))
+        finally:
+            may_send.set()
+            client.close()
+    assert received.of("event")[0]["tags"]["dhara.function"] == tasks.fail.module_path

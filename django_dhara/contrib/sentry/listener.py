@@ -1,4 +1,4 @@
-"""Reports DEAD tasks and lasting failures to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it reports every failed run.
+"""Reports DEAD tasks and lasting failures to Sentry. With `DHARA["SENTRY_ATTEMPTS"]`, it also reports failed runs.
 
 Events are grouped by function and error fingerprint, as in the admin and the log, so that a thousand tasks with the
 same error appear as one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"]`; see `arguments`.

@@ -15,6 +15,7 @@ from django_dhara.maintenance.services import run_services
 from django_dhara.maintenance.surveyor import Surveyor
 from django_dhara.management import flags
 from django_dhara.run import announcements
+from django_dhara.telemetry.floods import Floods
 from django_dhara.worker.service import Service
 
 
@@ -61,5 +62,7 @@ class Command(flags.Command):
         self._rescued += len(rescued)
         for task in rescued:
             self.stdout.write(f"Rescued {task.id} {task.function}: {task.state}")
-        for send_signal in announcements.rescued_task_signals(type(backend), backend.settings.database, rescued):
+        floods, database = Floods(), backend.settings.database
+        for send_signal in announcements.rescued_task_signals(type(backend), database, rescued, floods):
             send_signal()
+        floods.report_counts(is_final=True)

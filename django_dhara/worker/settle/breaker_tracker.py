@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from functools import partial, reduce
-from logging import WARNING
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
@@ -25,7 +24,6 @@ from django_dhara.run.announcements import FailureReport, HeldException
 from django_dhara.run.state import Run
 from django_dhara.states import EXPECTED, FINAL, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
 from django_dhara.tasks import registry
-from django_dhara.telemetry import log_lines
 from django_dhara.worker.settle.lasting_failures import MAX_GAP_SECONDS, MIN_GAP_SECONDS
 
 if TYPE_CHECKING:
@@ -152,8 +150,7 @@ class BreakerTracker:
             self._on_dead(ids)
         for key, count in Counter(task.key for task in tasks).items():
             is_report = not split_key(key)[1] and turns.take_turn(execute, f"{self._alias} dead {key}", MAX_GAP_SECONDS)
-            event = log_lines.BREAKER_GAVE_UP if is_report else replace(log_lines.BREAKER_GAVE_UP, level=WARNING)
-            event.log(**announcements.breaker_log_fields(key), count=count)
+            self._runs.run_on_signal_thread(partial(announcements.report_given_up, key, count, is_error=is_report))
 
 
 def _fifo_lease(run: Run, value: str) -> int | None:
