@@ -84,7 +84,7 @@ def test_nothing_may_wait_forever(duration):
         (Exception, Retry(), False),
         (Exception, errors.ChildDied(), False),
     ],
-    ids=lambda value: getattr(value, "__name__", None) or repr(value),
+    ids=lambda value: re.sub(" at 0x[0-9a-f]+", "", getattr(value, "__name__", repr(value))),
 )
 def test_which_errors_count(on, error, expected):
     assert counts(on, error) is expected
