@@ -48,11 +48,23 @@ def is_expected(run: Run, error: BaseException, key: str, cause: BaseException) 
     if not value:
         return False
     if error is not cause:
-        is_wrapper = issubclass(type(error), Retry | BaseExceptionGroup) or type(error).__name__ == "Retry"  # Celery's
-        return is_wrapper or bool(vars(BaseException)["__suppress_context__"].__get__(error))
+        return _wraps(error, cause)
     is_last_timeout = type(error) in (TaskTimeout, SoftTimeout) and run.claim.failures + 1 >= run.claim.max_attempts
     is_listed = issubclass(type(error), getattr(registry.breakers.get(name), "classes", ()))
     return is_listed or not is_last_timeout or key in (run.claim.probes or ())
+
+
+def _wraps(error: BaseException, cause: BaseException) -> bool:
+    """Return whether only `from`, groups and requests for a retry lead from `error` to `cause`."""
+    chain = [error]
+    for each in chain:  # the list grows
+        is_retry = issubclass(type(each), Retry) or type(each).__name__ == "Retry"  # or Celery's
+        found = [vars(BaseException)[name].__get__(each) for name in ("__cause__", "__context__")[: 1 + is_retry]]
+        found += (
+            vars(BaseExceptionGroup)["exceptions"].__get__(each) if issubclass(type(each), BaseExceptionGroup) else ()
+        )
+        chain += [other for other in found if other is not None and all(other is not known for known in chain)]
+    return any(each is cause for each in chain)
 
 
 def _log_failure(run: Run, name: str, failure: BaseException) -> None:

@@ -205,13 +205,14 @@ def read(execute: Execute, backend: str, keys: Collection[str]) -> tuple[datetim
 def _to_state(row: dict[str, Any]) -> BreakerState:
     row |= {name: row[name] and datetime.fromisoformat(row[name]) for name in _TIMES}
     row |= {name: tuple(row[name]) for name in ("streak", "error_classes")}
-    return BreakerState(**{name: row[name] for name in BreakerState._fields if name in row})
+    return BreakerState(**{name: row[name] for name in BreakerState._fields if row.get(name) is not None})
 
 
 _TIMES = ("failing_since", "opened_at", "closed_at", "due_at", "recovers_until")
+_COLUMNS = ", ".join(("key", "backend", "kept_until", *BreakerState._fields))
 _WRITE = f"""/* dhara:change_breakers */
-INSERT INTO dhara_breaker AS known
-SELECT * FROM jsonb_populate_recordset(NULL::dhara_breaker, %(rows)s::jsonb) ORDER BY key
+INSERT INTO dhara_breaker AS known ({_COLUMNS})
+SELECT {_COLUMNS} FROM jsonb_populate_recordset(NULL::dhara_breaker, %(rows)s::jsonb) ORDER BY key
 ON CONFLICT (key, backend) DO UPDATE
 SET {", ".join(f"{name} = excluded.{name}" for name in (*BreakerState._fields, "kept_until"))}
 WHERE known.version = excluded.version - 1

@@ -96,7 +96,7 @@ class LimitClaimer:
         self,
         wanted: QueueSelection,
         poll_seconds: float,
-        probe_room: Callable[[str], ProbeRoom] = lambda function: ProbeRoom(MAX_TASKS),
+        probe_room: Callable[[Lane], ProbeRoom] = lambda lane: ProbeRoom(MAX_TASKS),
     ) -> None:
         self._selection, self._poll_seconds, self._probe_room = wanted, poll_seconds, probe_room
         #: Whether any limited tasks are waiting, according to the last scan or a later report.
@@ -267,7 +267,7 @@ class LimitClaimer:
     ) -> list[Claim]:
         capacities = self._read_capacities(execute, rotation.lane, {key for line in lines for key in split_line(line)})
         capacities.rewind(execute)
-        room = self._probe_room(rotation.lane.function)
+        room = self._probe_room(rotation.lane)
         must_yield = self._unblock_higher_lanes(rotation, capacities)
         allocation = {} if must_yield else capacities.allocate(lines, limit, room.free)
         outcome = self._claim_shares(execute, rotation, allocation, capacities, claim_settings)

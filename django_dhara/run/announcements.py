@@ -260,14 +260,17 @@ class FailureReport:
         #: A timeout loses its traceback together with its local variables.
         self._traceback = None if self._exception is None else _TRACEBACK.__get__(self._exception)
 
-    def send(self, log: Callable[..., None] = log_receivers.log_task_failing) -> None:
-        call: Call = partial(self._announce, log)
+    def send(self, log: Callable[..., None] = log_receivers.log_task_failing, breaker: str = "") -> None:
+        call: Call = partial(self._announce, log, breaker)
         if self._exception is not None:
             call = partial(call_while_handling, BaseException.with_traceback(self._exception, self._traceback), call)
         _call_with_log_fields(call, self.run, self.outcome, self._state)
 
-    def _announce(self, log: Callable[..., None]) -> None:
+    def _announce(self, log: Callable[..., None], breaker: str) -> None:
         """As for a dead task, the log comes last. Sentry would drop an exception that it has seen in a log record."""
+        signals.current_log_fields.set(
+            {**signals.current_log_fields.get(), "_breaker": breaker}
+        )  # the caller resets it
         result = _build_final_result(self.run, self.outcome, self._state)
         error, delay = self.outcome.error, getattr(self.outcome, "delay", None)
         if self._state in QUEUED:
@@ -336,7 +339,7 @@ def announce_breaker(
     """Announce that a key has opened or closed. With a `report` of the failure that has opened it, that is an error."""
     fields = {**breaker_log_fields(key), "error_class": state.error_class, "task_id": state.task_id}
     if report:
-        report.send(lambda *_: log_report(log_lines.BREAKER_OPENED, **fields, exc_info=sys.exception()))
+        report.send(lambda *_: log_report(log_lines.BREAKER_OPENED, **fields, exc_info=sys.exception()), key)
     elif state.opened_at:
         replace(log_lines.BREAKER_OPENED, level=logging.WARNING).log(**fields)
     else:

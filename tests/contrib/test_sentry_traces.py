@@ -233,7 +233,9 @@ def test_slugs_are_valid_and_distinct():
     assert all(len(slug) <= 50 and slug.isascii() and slug == slug.strip("-_") and not slug.isdigit() for slug in slugs)
 
 
-def test_an_error_arrives_although_traces_have_filled_the_clients_queue(settings):
+def test_errors_and_check_ins_arrive_although_traces_have_filled_the_clients_queue(settings):
+    settings.DHARA = {"SENTRY_MONITORS": ["*"]}
+    schedules.set("nightly", "@daily", tasks.add.bind(1))
     may_send = Event()
     with tracing_to_memory(settings), imitate_sentry() as (dsn, received), sentry_sdk.new_scope() as scope:
         options = {"http_proxy": "", "_experiments": {"transport_compression_algo": "gzip"}}
@@ -243,8 +245,9 @@ def test_an_error_arrives_although_traces_have_filled_the_clients_queue(settings
             client.transport._worker.submit(may_send.wait)
         try:
             tasks.fail.using(max_attempts=1).enqueue()
+            schedules.run_now("nightly")
             run_all(raise_errors=False)
-            until(lambda: received.of("event"))
+            until(lambda: received.of("event") and len(received.of("check_in")) == 2)
         finally:
             may_send.set()
             client.close()

@@ -14,7 +14,7 @@ from sentry_sdk.types import Event, Hint
 
 from django_dhara import signals
 from django_dhara.conf import project
-from django_dhara.contrib.sentry import arguments, monitors, reports, spans
+from django_dhara.contrib.sentry import arguments, monitors, own_queue, reports, spans
 from django_dhara.contrib.sentry.tracer import SentryTracer
 from django_dhara.telemetry import tracing
 
@@ -45,6 +45,7 @@ _installed_processors: list[Any] = []
 
 def _flush(**kwargs: Any) -> None:
     """Send a child's last spans, for which its exit leaves too little time."""
+    own_queue.flush()
     sentry_sdk.flush()
 
 

@@ -11,6 +11,7 @@ from uuid import UUID
 from sentry_sdk.crons import capture_checkin
 
 from django_dhara.compat import task_backends
+from django_dhara.contrib.sentry import own_queue
 from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.models import Task
 from django_dhara.schedules import monitors
@@ -38,7 +39,8 @@ def _check_in(alias: str, task_id: UUID, metadata: Any, status: str) -> None:
     if monitor := monitors.read(metadata):
         schedule, config = monitor
         slug = build_slug(schedule if alias == "default" else f"{alias}.{schedule}")
-        capture_checkin(slug, task_id.hex, status, monitor_config=config)
+        with own_queue.new_scope():
+            capture_checkin(slug, task_id.hex, status, monitor_config=config)
 
 
 def build_slug(name: str) -> str:

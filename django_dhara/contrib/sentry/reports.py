@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import atexit
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from copy import copy
-from functools import lru_cache
 from typing import Any
 
 import sentry_sdk
 from django.dispatch import receiver
 from sentry_sdk.scope import Scope, use_isolation_scope
-from sentry_sdk.tracing_utils import has_tracing_enabled
-from sentry_sdk.transport import make_transport
 
 from django_dhara import signals
 from django_dhara.conf import project
-from django_dhara.contrib.sentry import arguments
+from django_dhara.contrib.sentry import arguments, own_queue
 from django_dhara.encoding.typed import to_plain
 from django_dhara.tasks.sensitive import hide_secrets
 from django_dhara.telemetry import floods, log_lines, tracing
@@ -63,7 +57,7 @@ def report_count(sender: None, *, event: log_lines.Event, fields: dict[str, Any]
     if is_attempts and not project.read_with_fallbacks().sentry_attempts:
         return
     values = {name: log_lines.to_log_value(value) for name, value in fields.items()}
-    with use_isolation_scope(_scope_without_breadcrumbs()), _report_scope() as scope:
+    with use_isolation_scope(_scope_without_breadcrumbs()), own_queue.new_scope() as scope:
         scope.set_context("dhara", values)
         scope.add_event_processor(arguments.without_arguments)
         if function := fields.get("function"):
@@ -94,11 +88,14 @@ def _send_event(result: Any, level: str, *, with_exception: bool = True) -> None
     class_path = last_error.exception_class_path if last_error else "unknown"
     with (
         use_isolation_scope(tracing.error_scope.get() or _scope_without_breadcrumbs()),
-        _report_scope() as scope,
+        own_queue.new_scope() as scope,
     ):
         scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")
         scope.fingerprint = ["django_dhara", function, str(log_fields.get("fingerprint", class_path))]
+        if breaker := log_fields.get("_breaker"):  # an outage must not join an issue that someone has archived
+            scope.fingerprint = ["django_dhara", log_lines.BREAKER_OPENED.name, breaker]
+            scope.set_tag("dhara.breaker", breaker)
         for name, value in _build_tags(result, log_fields, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
         include_arguments = arguments.may_send_arguments(client.options)
@@ -110,25 +107,6 @@ def _send_event(result: Any, level: str, *, with_exception: bool = True) -> None
             scope.capture_exception(error)
         else:
             scope.capture_message(f"{function}: {class_path}")
-
-
-@contextmanager
-def _report_scope() -> Iterator[Scope]:
-    """Traces can fill the client's queue, which then drops events. So our few reports have a queue of their own."""
-    client = sentry_sdk.get_client()
-    with sentry_sdk.new_scope() as scope:
-        if client.is_active() and has_tracing_enabled(client.options):
-            scope.set_client(_with_own_transport(client))
-        yield scope
-
-
-@lru_cache(maxsize=1)
-def _with_own_transport(client: Any) -> Any:
-    own = copy(client)
-    own.transport = make_transport(client.options)
-    if own.transport:
-        atexit.register(own.transport.flush, client.options["shutdown_timeout"])
-    return own
 
 
 def _scope_without_breadcrumbs() -> Scope:

@@ -6,6 +6,7 @@ releases of version 2 can do too.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
@@ -124,7 +125,7 @@ class _SpanFilter:
             try:
                 return self._following(span, hint) or span
             except Exception:  # noqa: BLE001 - the SDK would send the span without its masks
-                sentry_sdk.utils.logger.exception("before_send_span failed")
+                sentry_sdk.utils.capture_internal_exception(sys.exc_info())
         return span
 
 

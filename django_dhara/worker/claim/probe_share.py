@@ -10,6 +10,7 @@ from django_dhara.limits.breakers import MIN_HANG_SECONDS
 from django_dhara.limits.claim_planner import ProbeRoom
 
 if TYPE_CHECKING:
+    from django_dhara.limits.keys import Lane
     from django_dhara.run.state import Run
 
 
@@ -19,15 +20,23 @@ class ProbeShare:
     def __init__(self) -> None:
         self.runs: set[Run] = set()
         self._rests_until = 0.0
+        #: Since when each lane has found no room.
+        self._refused_at: dict[Lane, float] = {}
 
     def end(self, run: Run) -> None:
         self.runs.discard(run)
         self._rests_until = monotonic() + min(monotonic() - run.taken, MIN_HANG_SECONDS)
 
-    def room(self, function: str, slots: int) -> ProbeRoom:
-        """A function's only probe may exceed the half, so that another one's many open keys cannot keep it waiting."""
+    def room(self, lane: Lane, slots: int) -> ProbeRoom:
+        """One probe may exceed the half if its function has no other, or if higher priorities take all the room."""
         if slots <= 1:
             is_resting = monotonic() < self._rests_until
             return ProbeRoom(int(not (self.runs or is_resting)), self._rests_until - monotonic() if is_resting else inf)
-        may_exceed = len(self.runs) < slots * 3 // 4 and all(run.claim.function != function for run in self.runs)
-        return ProbeRoom(max(slots // 2 - len(self.runs), int(may_exceed)))
+        is_starved = monotonic() - self._refused_at.get(lane, inf) > MIN_HANG_SECONDS
+        may_exceed = is_starved or all(run.claim.function != lane.function for run in self.runs)
+        free = max(slots // 2 - len(self.runs), int(may_exceed and len(self.runs) < slots * 3 // 4))
+        if free:
+            self._refused_at.pop(lane, None)
+        else:
+            self._refused_at.setdefault(lane, monotonic())
+        return ProbeRoom(free)

@@ -52,6 +52,8 @@ class BreakerTracker:
         self._overdue: dict[str, breaker_tasks.Overdue] = {}
         self._giving_up: Iterator[list[breaker_tasks.DeadTask]] | None = None
         self._give_up_at = 0.0
+        #: For each key whose first dead tasks have just been reported, the number of those that have followed.
+        self._further_dead = Counter[str]()
 
     @property
     def due_at(self) -> float:
@@ -131,6 +133,10 @@ class BreakerTracker:
         if (dead := next(batches, None)) is not None:
             self._giving_up = batches
             self._announce_dead(execute, dead)
+        else:
+            for key, count in (+self._further_dead).items():
+                self._runs.run_on_signal_thread(partial(announcements.report_given_up, key, count, is_error=True))
+            self._further_dead.clear()
         self._give_up_at = monotonic() + (monotonic() - started_at) * PAUSE_RATIO
 
     def _give_up(self, execute: Execute) -> Iterator[list[breaker_tasks.DeadTask]]:
@@ -149,8 +155,13 @@ class BreakerTracker:
             )
             self._on_dead(ids)
         for key, count in Counter(task.key for task in tasks).items():
+            if key in self._further_dead:
+                self._further_dead[key] += count
+                continue
             is_report = not split_key(key)[1] and turns.take_turn(execute, f"{self._alias} dead {key}", MAX_GAP_SECONDS)
             self._runs.run_on_signal_thread(partial(announcements.report_given_up, key, count, is_error=is_report))
+            if is_report:
+                self._further_dead[key] = 0
 
 
 def _fifo_lease(run: Run, value: str) -> int | None:

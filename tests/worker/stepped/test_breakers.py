@@ -1,5 +1,6 @@
 """A breaker holds tasks back while their service is down, probes it, and lets them return step by step."""
 
+import json
 import logging
 from collections import Counter
 from datetime import timedelta
@@ -967,3 +968,37 @@ def test_celerys_automatic_retries_count_and_probes_use_none(world):
     assert (is_open(), len(service.calls) > 15, sum(Task.objects.values_list("failures", flat=True))) == (True, True, 5)
     service.state = "up"
     world.run_until(lambda: states() == {State.COMPLETED: 5})
+
+
+@task(limits=Breaker(on=ConnectionError, per="key"), max_attempts=1)
+def records_its_failure(key):
+    try:
+        raise ConnectionRefusedError
+    except ConnectionError:
+        json.loads("<html>")  # which raises its own error with `from None`
+
+
+def test_a_bug_in_an_except_block_is_a_dead_letter_although_a_library_hides_its_context(world):
+    records_its_failure.enqueue(1)
+    world.start()
+    world.run(2)
+    assert Task.objects.dead_letters().count() == 1
+
+
+@pytest.mark.thorough
+def test_hanging_probes_of_a_higher_priority_do_not_keep_a_key_open(world):
+    for key in range(40):
+        deliver.using(priority=5).enqueue(key)
+    recovered = deliver.enqueue("back")
+    state = breakers.BreakerState(opened_at=world.time, due_at=world.time)
+    keys = [f"{deliver.limits[0].name}\t{key}" for key in [*range(40), "back"]]
+    breakers.write(sql.on("default"), "default", dict.fromkeys(keys, state), world.time)
+    service.seconds, service.keys = 10, {"back": "up"}
+    world.start("--concurrency", "10")
+    world.run(70, step=0.25)
+    assert row(recovered).state == "COMPLETED"
+
+
+def test_a_row_that_an_older_worker_has_written_has_no_failed_probes(world):
+    breakers.write(sql.on("default"), "default", {"key": breakers.BreakerState(failed_probes=None)}, world.time)
+    assert breakers.read(sql.on("default"), "default", ["key"])[1]["key"].failed_probes == 0

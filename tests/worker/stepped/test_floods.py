@@ -1,12 +1,13 @@
 """A flood is one report in the log, the mail to `ADMINS` and Sentry, and it never hides another error."""
 
 import logging
+import re
 
 import django
 import pytest
 from django.utils.log import AdminEmailHandler
 
-from django_dhara import Breaker, Retry, signals, stats, task
+from django_dhara import Breaker, Retry, enqueue_many, signals, stats, task
 from django_dhara.models import Task
 from django_dhara.telemetry import floods
 from tests.support.sentry import listening
@@ -153,6 +154,16 @@ def test_a_breaker_reports_its_opening_and_its_giving_up_everywhere(world, event
     opened, gave_up = mails()
     assert ("has opened" in opened, "are now dead" in gave_up) == (True, True)
     assert ["are now dead" in event.get("message", "") for event in events] == [False, True]
+    assert events[0]["fingerprint"] == ["django_dhara", "breaker.opened", events[0]["tags"]["dhara.breaker"]]
+
+
+def test_the_reports_of_a_breaker_that_gives_up_count_all_its_tasks(world, mails):
+    enqueue_many([push.bind()] * 500)
+    world.start()
+    world.run_until(lambda: Task.objects.filter(state="DEAD").count() >= 495, within=HOUR, step=10)
+    world.run(5)
+    counts = [int(found[1]) for subject in mails() if (found := re.search(r"(\d+) task", subject))]
+    assert (len(counts), sum(counts)) == (2, Task.objects.filter(state="DEAD").count())
 
 
 @pytest.mark.parametrize("has_own_handler", [False, True])
