@@ -1,8 +1,8 @@
 # Alerts for django_dhara. `promtool check rules` and `promtool test rules dhara.test.yml` pass in the tests.
 #
 # What the sites read from the database (dhara_queue_*, dhara_tasks, dhara_workers, ...) is the same on every site, so
-# the rules take its maximum. What a worker counts (dhara_*_total, dhara_task_*_seconds) is added up. If one Prometheus watches
-# several environments, label them with `cluster` or `namespace`. Other labels, such as `pod`, are dropped.
+# the rules take its maximum. What a worker counts (dhara_*_total, dhara_task_*_seconds) is added up. If your sites differ in
+# further labels, add those to `without`.
 #
 # `increase()` is 0 for a series that begins with a value, such as that of a queue whose name nobody knew. So a new series
 # counts whole where its worker was scraped before it, or began in the same minutes.
@@ -13,7 +13,7 @@ groups:
   - name: dhara-queues
     rules:
       - alert: DharaNoWorker
-        expr: max by (cluster, namespace, backend, status) (dhara_workers{status="alive"}) == 0
+        expr: max without (instance, job, pod, node, container) (dhara_workers{status="alive"}) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -21,22 +21,22 @@ groups:
           description: "Tasks are accepted and nothing runs them. Start `manage.py dhara_worker`, or see why it ends."
       - alert: DharaQueueBehind
         expr: >
-          max by (cluster, namespace, backend, queue) (dhara_queue_oldest_ready_seconds) > 300
-          unless max by (cluster, namespace, backend, queue) (dhara_queue_paused) == 1
+          max without (instance, job, pod, node, container) (dhara_queue_oldest_ready_seconds) > 300
+          unless max without (instance, job, pod, node, container) (dhara_queue_paused) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }} is {{ $value | humanizeDuration }} behind"
           description: "Its oldest ready task waits for that long. More workers, or --queues that serves it."
       - alert: DharaQueuePaused
-        expr: max by (cluster, namespace, backend, queue) (dhara_queue_paused) == 1
+        expr: max without (instance, job, pod, node, container) (dhara_queue_paused) == 1
         for: 1h
         labels: {severity: info}
         annotations:
           summary: "Queue {{ $labels.queue }} has been paused for an hour"
           description: "Nothing is claimed from it until somebody resumes it, in the admin or by `resume`."
       - alert: DharaLineBehind
-        expr: max by (cluster, namespace, backend, function) (dhara_line_oldest_seconds) > 3600
+        expr: max without (instance, job, pod, node, container) (dhara_line_oldest_seconds) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -44,27 +44,27 @@ groups:
           description: "The limit is too low, or no worker takes them. The admin shows which tasks hold the permits."
       - alert: DharaBreakerOpen
         # With `per`, an open key is usually one customer's outage.
-        expr: max by (cluster, namespace, backend, limit) (dhara_breaker_open_seconds{per=""}) > 300
+        expr: max without (instance, job, pod, node, container, error) (dhara_breaker_open_seconds{per=""}) > 300
         labels: {severity: warning}
         annotations:
           summary: "The breaker {{ $labels.limit }} has been open for {{ $value | humanizeDuration }}"
           description: "Its service is down. Its tasks are held until a probe succeeds. The admin shows the error."
       - alert: DharaPauseLasts
-        expr: max by (cluster, namespace, backend, limit, function) (dhara_limit_paused or dhara_function_paused) == 1
+        expr: max without (instance, job, pod, node, container) (dhara_limit_paused or dhara_function_paused) == 1
         for: 1h
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.limit }}{{ $labels.function }} has been paused for an hour"
           description: "None of its tasks starts until the pause ends. The admin shows the reason."
       - alert: DharaFlowsHeldUp
-        expr: max by (cluster, namespace, backend) (dhara_tasks_behind_dead) > 0
+        expr: max without (instance, job, pod, node, container) (dhara_tasks_behind_dead) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} tasks of {{ $labels.backend }} wait for dead tasks"
           description: "Retry the dead tasks to let their flows go on, or discard them. The overview names them."
       - alert: DharaScheduleLate
-        expr: max by (cluster, namespace, backend) (dhara_schedule_late_seconds) > 300
+        expr: max without (instance, job, pod, node, container) (dhara_schedule_late_seconds) > 300
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -93,7 +93,7 @@ groups:
           summary: "{{ $labels.function }} fails in {{ $value | humanizePercentage }} of its runs"
           description: "They are tried again until their attempts are used up. Then they are DEAD."
       - alert: DharaTasksKeepFailing
-        expr: max by (cluster, namespace, backend, function) (dhara_tasks_failing) > 0
+        expr: max without (instance, job, pod, node, container) (dhara_tasks_failing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -150,7 +150,7 @@ groups:
   - name: dhara-database
     rules:
       - alert: DharaOldSnapshot
-        expr: max by (cluster, namespace, database) (dhara_oldest_snapshot_seconds) > 3600
+        expr: max without (instance, job, pod, node, container) (dhara_oldest_snapshot_seconds) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -158,16 +158,16 @@ groups:
           description: "While it lasts no dead row can be removed, and claims become slower. `manage.py dhara_doctor`."
       - alert: DharaTableBloated
         expr: >
-          max by (cluster, namespace, database, kind) (dhara_table_rows{kind="dead"}) > 100000
-          and ignoring (kind) max by (cluster, namespace, database, kind) (dhara_table_rows{kind="dead"})
-              > ignoring (kind) 0.5 * max by (cluster, namespace, database, kind) (dhara_table_rows{kind="live"})
+          max without (instance, job, pod, node, container) (dhara_table_rows{kind="dead"}) > 100000
+          and ignoring (kind) max without (instance, job, pod, node, container) (dhara_table_rows{kind="dead"})
+              > ignoring (kind) 0.5 * max without (instance, job, pod, node, container) (dhara_table_rows{kind="live"})
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} dead rows wait for vacuum in database {{ $labels.database }}"
           description: "Autovacuum does not keep up, or something holds an old snapshot."
       - alert: DharaMetricsIncomplete
-        expr: max by (cluster, namespace, database, part) (dhara_look_failed) == 1
+        expr: max without (instance, job, pod, node, container) (dhara_look_failed) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

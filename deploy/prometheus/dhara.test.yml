@@ -202,6 +202,15 @@ tests:
       - expr: count by (namespace) (ALERTS{alertname="DharaBreakerOpen"})
         eval_time: 2m
         exp_samples: [{labels: '{namespace="a"}', value: 1}, {labels: '{namespace="b"}', value: 1}]
+  - name: the workers of one environment do not hide that another has none
+    interval: 1m
+    input_series:
+      - {series: 'dhara_workers{env="production", backend="default", status="alive"}', values: "0x5"}
+      - {series: 'dhara_workers{env="staging", backend="default", status="alive"}', values: "1x5"}
+    promql_expr_test:
+      - expr: count by (env) (ALERTS{alertname="DharaNoWorker"})
+        eval_time: 4m
+        exp_samples: [{labels: '{env="production"}', value: 1}]
   - name: tasks that keep failing, and an unhealthy worker
     interval: 1m
     input_series:

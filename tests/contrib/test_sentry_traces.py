@@ -12,6 +12,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from django_dhara import Cancel, Snooze, cron, enqueue_many, every, schedules, task
 from django_dhara.contrib.otel.tracer import OtelTracer
+from django_dhara.contrib.sentry import own_queue
 from django_dhara.contrib.sentry.monitors import build_slug
 from django_dhara.encoding.payload import TRACE_KEY
 from django_dhara.enqueue import general
@@ -252,3 +253,11 @@ def test_errors_and_check_ins_arrive_although_traces_have_filled_the_clients_que
             may_send.set()
             client.close()
     assert received.of("event")[0]["tags"]["dhara.function"] == tasks.fail.module_path
+
+
+def test_our_own_queue_does_not_set_the_client_up_again(settings):
+    with tracing_to_memory(settings):
+        client = sentry_sdk.get_client()
+        with own_queue.new_scope():
+            own = sentry_sdk.get_client()
+    assert (own is client, own.integrations is client.integrations) == (False, True)

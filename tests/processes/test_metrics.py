@@ -294,7 +294,7 @@ def labels(texts):
 
 
 #: The labels that Prometheus adds.
-ADDED = {"instance", "job", "cluster", "namespace", "pod"}
+ADDED = {"instance", "job", "cluster", "env", "namespace", "node", "pod", "container"}
 
 
 @pytest.mark.versions

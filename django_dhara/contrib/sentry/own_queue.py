@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 from collections.abc import Iterator
 from contextlib import contextmanager
-from copy import copy
 from typing import Any
 
 import sentry_sdk
@@ -13,6 +12,8 @@ from sentry_sdk.scope import Scope
 from sentry_sdk.tracing_utils import has_tracing_enabled
 from sentry_sdk.transport import make_transport
 
+#: Enough for the check-ins of many schedules that fire at once.
+SIZE = 1000
 #: For each client, its copy with another transport.
 _copies: dict[Any, Any] = {}
 
@@ -23,8 +24,9 @@ def new_scope() -> Iterator[Scope]:
     with sentry_sdk.new_scope() as scope:
         if client.is_active() and client.transport and has_tracing_enabled(client.options):
             if client not in _copies:
-                own = copy(client)
-                own.transport = make_transport(client.options)
+                own = object.__new__(type(client))  # `copy()` would set the SDK up again, and stop its profiler
+                vars(own).update(vars(client))
+                own.transport = make_transport({**client.options, "transport_queue_size": SIZE})
                 _copies.setdefault(client, own)
             scope.set_client(_copies[client])
         yield scope
