@@ -27,6 +27,7 @@ from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.calls import stored_result_of
+from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.lifecycle.insert import StartedTask
@@ -195,6 +196,7 @@ def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
         "duration": 0.0 if run.seconds is None else round(run.seconds, 6),
         "outcome": "cancel" if state is State.CANCELED else outcome.verb,
         "state": state.value,
+        "_has_slot": SLOT_KEY in (run.claim.metadata or ""),
         **({"error_class": error.class_path, "fingerprint": error.fingerprint} if error else {}),
         **({"_error_message": error.message} if error and state is State.DEAD else {}),
         **(_step_fields(outcome) if isinstance(outcome, Snoozed) and state in QUEUED else {}),

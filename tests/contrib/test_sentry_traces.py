@@ -22,6 +22,7 @@ from django_dhara.schedules.slots import TaskSlot
 from django_dhara.telemetry import tracing
 from django_dhara.testing import run_all
 from tests.app import tasks
+from tests.support.admin import queries
 from tests.support.polling import until
 from tests.support.sentry import tracing_to_memory
 from tests.support.traces import HAS_TRANSACTIONS, a_request, imitate_sentry
@@ -261,3 +262,11 @@ def test_our_own_queue_does_not_set_the_client_up_again(settings):
         with own_queue.new_scope():
             own = sentry_sdk.get_client()
     assert (own is client, own.integrations is client.integrations) == (False, True)
+
+
+def test_a_dead_task_without_a_schedule_costs_the_monitors_no_query(settings):
+    settings.DHARA = {"SENTRY_MONITORS": ["*"]}
+    tasks.fail.using(max_attempts=1).enqueue()
+    with tracing_to_memory(settings), queries() as texts:
+        run_all(raise_errors=False)
+    assert [text for text in texts if '"dhara_task"."metadata" AS "metadata" FROM' in text] == []

@@ -24,7 +24,7 @@ DOCUMENTED_NAMES = """
 #: The package's own private names, and its patches of its own objects or of Celery, which is not covered here.
 OWN_NAMES = """
     _Cursor _app _awaited _call _commit _dhara_error_message _dhara_has_expired _dhara_message _dhara_wait_seconds
-    _dhara_was_signaled _breaker _is_counted
+    _dhara_was_signaled _breaker _has_slot _is_counted
     _enqueue_batch _error_message _get_current_object _has_conditions _is_lenient _is_routed _library _lock_class
     _native _native_options _options_without _read_capacities _records _run _scan_from _source _steps_to_run _task
     _task_stack _test _tests _text _wait_seconds

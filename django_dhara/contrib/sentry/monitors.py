@@ -10,6 +10,7 @@ from uuid import UUID
 
 from sentry_sdk.crons import capture_checkin
 
+from django_dhara import signals
 from django_dhara.compat import task_backends
 from django_dhara.contrib.sentry import own_queue
 from django_dhara.encoding.payload import SLOT_KEY
@@ -28,6 +29,9 @@ def report_run(run: TracedRun, status: str) -> None:
 
 def report_end(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Report a task that is DEAD or CANCELED. Its run cannot do that, since it may have been killed."""
+    fields = signals.current_log_fields.get()
+    if fields.get("_has_slot") is False and str(fields["task_id"]) == task_result.id:
+        return  # a query for each task of a flood would delay the reports of other errors
     backend: Any = task_backends[task_result.backend]
     if task_result.started_at and not hasattr(backend, "memory"):  # without a start, Sentry reports a missed slot
         rows = Task.objects.using(backend.settings.database).filter(id=task_result.id)
