@@ -284,10 +284,10 @@ def test_names_and_messages_cannot_forge_log_lines(crew, database):  # K11
     database.rows("UPDATE dhara_task SET queue = %s", "q\nERROR forged: a queue\x1b[31m")
     worker = crew.start()
     until(lambda: database.states(*tasks) == ["DEAD", "COMPLETED"])
-    worker.says("failed on attempt 1", "was stored as null", "state=FAILED")
+    worker.says("failed on attempt 2", "was stored as null", "state=FAILED")
     # Cut off the last record, which ends with a multiline traceback from Django's logger.
     log = worker.log.partition(f"ERROR {DJANGOS_LOGGER}")[0]
-    assert log.count("forged: a message") == log.count("forged: a class") == 1, "it was not logged at all"
+    assert log.count("forged: a message") == log.count("forged: a class") == 2, "it was not logged at all"
     assert "\nERROR forged" not in log
     assert "\x1b" not in log
 

@@ -69,9 +69,9 @@ def work(crew, *flags, rate):
 
     with imitate_sentry() as (dsn, received):
         worker = crew.start(*flags, DHARA_TEST_SPANS_DSN=dsn, DHARA_TEST_SAMPLE_RATE=rate)
-        until(is_done, within=120)
+        until(is_done)
         flush.enqueue()  # an exiting worker does not wait long for Sentry
-        until(is_done, within=120)
+        until(is_done)
         assert worker.stop() == 0
     return received
 
