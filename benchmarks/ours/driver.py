@@ -26,6 +26,7 @@ values VERB COUNT       `collect` or `enqueue` one value for each of COUNT rows 
 calls LENGTH            time collect() and enqueue() with a list of this length (W31)
 groups COUNT            add COUNT groups that are due tomorrow (W32)
 probes COUNT RATE NEW   add NEW such groups, and then COUNT that are soon due, RATE each second (W32)
+survey CALL FLOOR A B   time a call and its floor with A items and with B items (W33)
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ import time
 from pkgutil import resolve_name
 from typing import Any, Self
 
-os.environ.setdefault("DJANGO_SETTINGS_MODULE", "benchmarks.ours.settings")
+os.environ.setdefault(
+    "DJANGO_SETTINGS_MODULE",
+    "benchmarks.ours.survey.settings" if os.environ.get("BENCH_WORKLOAD") == "W33" else "benchmarks.ours.settings",
+)
 
 import django
 
@@ -81,6 +85,7 @@ _ELSEWHERE = {
     "calls": "collected",
     "groups": "collected",
     "probes": "collected",
+    "survey": "survey.timing",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:

@@ -19,10 +19,11 @@ from benchmarks.workloads.real import W19
 from benchmarks.workloads.snapshot import W8, W21
 from benchmarks.workloads.soak import W25
 from benchmarks.workloads.startup import W27
+from benchmarks.workloads.survey import W33
 from benchmarks.workloads.workload import Workload
 
 _ALL = (
     W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18, W19, W20, W21, W22, W23, W24,
-    W25, W26, W27, W28, W29, W30, W31, W32,
+    W25, W26, W27, W28, W29, W30, W31, W32, W33,
 )  # fmt: skip
 WORKLOADS: dict[str, Workload] = {each.name: each() for each in _ALL}

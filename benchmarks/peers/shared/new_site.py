@@ -1,6 +1,8 @@
-"""A site with Django's admin and one queue, for W27. It starts or migrates, and prints what that has cost as JSON.
+"""A site with Django's admin and one queue, for W27. It runs an action, and prints what that has cost as JSON.
 
-python new_site.py start|migrate none|dhara|celery
+python new_site.py start|migrate|check none|dhara|celery
+
+For `check`, which W33 times, Dhara's site also has the HTTP API.
 """
 
 import json
@@ -59,10 +61,14 @@ def main(action, queue):
     began = time.monotonic()
     configure(queue)
     start(queue)
-    if action == "migrate":
+    if action == "check" and queue == "dhara":
+        from django.urls import include, path
+
+        urlpatterns.append(path("dhara/", include("django_dhara.api.urls")))
+    if action != "start":
         from django.core.management import execute_from_command_line
 
-        execute_from_command_line(["manage.py", "migrate", "--verbosity=0"])
+        execute_from_command_line(["manage.py", action, "--verbosity=0"])
     kilobytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1024 if sys.platform == "darwin" else 1)
     figures = {"cpu": 1000 * time.process_time(), "memory": kilobytes / 1024, "modules": len(sys.modules)}
     json.dump(figures if action == "start" else {"migrate": 1000 * (time.monotonic() - began)}, sys.stdout)

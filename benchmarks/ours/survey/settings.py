@@ -1,0 +1,14 @@
+"""The settings of W33: a site with the admin, the HTTP API, and a second backend that has a hook."""
+
+import os
+
+from benchmarks.ours.admin_settings import *  # noqa: F403
+from benchmarks.ours.admin_settings import TASKS
+
+os.environ["DHARA_PREPARED_ENQUEUES"] = "0"
+ROOT_URLCONF = "benchmarks.ours.survey.floors"
+MAILERS = {
+    "default": {"BACKEND": "django_dhara.mail.EmailBackend", "OPTIONS": {"using": "memory"}},
+    "memory": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"},
+}
+TASKS["hooked"] = {**TASKS["default"], "OPTIONS": {"HOOKS": ["benchmarks.ours.survey.tasks.RequestId"]}}
