@@ -231,7 +231,8 @@ def test_a_replay_does_not_show_the_text_of_a_projects_error(late, client, monke
     monkeypatch.setattr(topics, "_deliver", Mock(side_effect=ValueError("password=hunter2")))
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
     assert told[0].startswith("0 events sent. The replay has stopped at an error: ValueError. Fix that")
-    assert "Could not replay all events of order.placed" in caplog.text
+    assert "Could not replay all events of order.placed: ValueError at " in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 def test_a_subscriber_that_has_all_events_is_told_so(late, client):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import traceback
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import cached_property
@@ -24,6 +24,7 @@ from django_dhara.errors import DharaError
 from django_dhara.events import topics
 from django_dhara.models import Event
 from django_dhara.tasks import registry
+from django_dhara.telemetry import log_lines
 
 #: The maximum number of events in one replay, and how long a replay waits for open transactions to end. Both limits
 #: prevent the HTTP request from taking too long.
@@ -130,8 +131,10 @@ class Replay(Action):
             )
             return Result(message)
         except Exception as error:  # routers and hooks are user code, and earlier batches have committed
-            logging.getLogger("django.request").exception("Could not replay all events of %s", name)
             # Only Dhara's own errors are known to hide secrets.
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            location = f"{frame.filename}:{frame.lineno}"
+            log_lines.REPLAY_FAILED.log(topic=name, error_class=type(error).__name__, location=location)
             text = f": {error}" if isinstance(error, DharaError | InvalidTask) else "."
             cause = " ".join([f"{type(error).__name__}{text}", *getattr(error, "__notes__", ())])
             advice = _(
