@@ -1,7 +1,7 @@
 """The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. Its endpoints use the public Python API.
 
-urls.py              the module to include, which loads the routes on first use
-routes.py            the URLs, and the handling that all requests share: authentication, body, errors, ETag
+urls.py              the module to include: the route and method of each endpoint
+routes.py            the handling that all requests share: authentication, body, errors, ETag
 service.py           the django-ninja API, and how an endpoint is declared
 access.py            authentication with sessions or bearer tokens, and throttling of invalid tokens
 decision.py          decides whether a caller may read or change a row

@@ -29,7 +29,7 @@ _TAG = "changes"
 _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY, "run_now": RUN_NOW}
 
 
-@endpoint("POST", "/tasks/cancel", tag=_TAG, needs=CANCEL)
+@endpoint(tag=_TAG, needs=CANCEL)
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
@@ -38,7 +38,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
     return _start_change(request, "cancel", selection, selection.status)
 
 
-@endpoint("POST", "/tasks/retry", tag=_TAG, needs=RETRY)
+@endpoint(tag=_TAG, needs=RETRY)
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
@@ -47,7 +47,7 @@ def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> sche
     return _start_change(request, "revive", selection, selection.status)
 
 
-@endpoint("POST", "/tasks/run-now", tag=_TAG, needs=RUN_NOW)
+@endpoint(tag=_TAG, needs=RUN_NOW)
 def run_tasks_now(request: HttpRequest, selection: schemas.RunNowSelection) -> schemas.Change:
     """Make all matching tasks due that are scheduled for later. Call the `continue` endpoint until `more` is false."""
     return _start_change(request, "run_now", selection, selection.status or "PENDING,HELD")
@@ -95,13 +95,13 @@ def _change_next_tasks(alias: str, change: BulkChange, caller: Caller) -> schema
     return answer
 
 
-@endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=VIEW_TASKS)
+@endpoint(tag=_TAG, needs=VIEW_TASKS)
 def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Show the progress of a bulk change."""
     return _serialize_change(_find_change(change_id, get_caller(request))[1])
 
 
-@endpoint("POST", "/changes/{uuid:change_id}/continue", tag=_TAG, needs=CHANGE, is_repeatable=True)
+@endpoint(tag=_TAG, needs=CHANGE, is_repeatable=True)
 def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Continue a bulk change for about half a second.
 
@@ -111,7 +111,7 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     return _run_step(alias, change, get_caller(request))
 
 
-@endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE)
+@endpoint(tag=_TAG, needs=CHANGE)
 def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Stop a bulk change. Changes that were already made are not undone.
 

@@ -23,7 +23,7 @@ from django_dhara.operate.jobs import preview_revive
 from django_dhara.operate.transitions import ChangeResult
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/correct", tag="tasks", needs=CORRECT, problems=(409,))
+@endpoint(tag="tasks", needs=CORRECT, problems=(409,))
 def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArguments) -> schemas.Retried:
     """Correct the arguments of a DEAD or CANCELED task, and retry it.
 

@@ -23,7 +23,7 @@ from django_dhara.telemetry import log_lines
 _MAX_ROWS = 500
 
 
-@endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES)
+@endpoint(tag="queues", needs=VIEW_QUEUES)
 def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
     """List a backend's queues (up to 500). A queue is listed if it is in TASKS, has unfinished tasks, or is paused."""
     backend, caller = scope.backend(query.backend), get_caller(request)
@@ -58,13 +58,13 @@ def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCou
     )
 
 
-@endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, is_repeatable=True)
+@endpoint(tag="queues", needs=PAUSE, is_repeatable=True)
 def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Pause a queue. Workers stop claiming its tasks, and durable tasks stop between steps."""
     return _set_paused(request, name, query, paused=True)
 
 
-@endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE, is_repeatable=True)
+@endpoint(tag="queues", needs=PAUSE, is_repeatable=True)
 def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Resume a queue."""
     return _set_paused(request, name, query, paused=False)
@@ -104,7 +104,7 @@ def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
     return [queue for queue in queues if decision.allows(caller, queue)]
 
 
-@endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS)
+@endpoint(tag="workers", needs=VIEW_WORKERS)
 def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Workers:
     """List the workers of a backend."""
     backend, caller = scope.backend(query.backend), get_caller(request)
@@ -124,7 +124,7 @@ def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
     return schemas.Worker(**fields)
 
 
-@endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS)
+@endpoint(tag="stats", needs=VIEW_TASKS)
 def get_stats(request: HttpRequest, query: Query[schemas.StatsQuery]) -> schemas.Stats:
     """Show the current task counts, and statistics for a recent period by queue and function.
 

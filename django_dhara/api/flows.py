@@ -18,10 +18,10 @@ from django_dhara.flows import Flow
 from django_dhara.flows.operations import revivable_in_flow
 from django_dhara.telemetry import log_lines
 
-_TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
+_TAG = "flows"
 
 
-@endpoint("GET", _PATH, tag=_TAG, needs=VIEW_TASKS)
+@endpoint(tag=_TAG, needs=VIEW_TASKS)
 def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     """Count the tasks in a flow by status.
 
@@ -32,19 +32,19 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
 
-@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, is_repeatable=True)
+@endpoint(tag=_TAG, needs=CANCEL, is_repeatable=True)
 def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Cancel all unfinished tasks in a flow."""
     return _change_flow(request, task_id, Flow.cancel)
 
 
-@endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY, problems=(409,))
+@endpoint(tag=_TAG, needs=RETRY, problems=(409,))
 def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Retry the DEAD and CANCELED tasks in a flow."""
     return _change_flow(request, task_id, Flow.revive)
 
 
-@endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, problems=(409,))
+@endpoint(tag=_TAG, needs=DELETE, problems=(409,))
 def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Delete all tasks in a finished flow."""
     return _change_flow(request, task_id, Flow.delete)

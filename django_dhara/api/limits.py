@@ -36,20 +36,20 @@ _DEFAULT_PAUSE = NewPause(reason=None, until=None)
 # A limit's name can contain slashes, so the more specific URL patterns must be declared first.
 
 
-@endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT)
+@endpoint(tag=_TAG, needs=SET_LIMIT)
 def set_limit(request: HttpRequest, name: str, item: LimitOverride, query: Query[LimitQuery]) -> LimitChanged:
     """Override the value of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
     return _apply_change(request, _limit_subject(request, name, query), "set", change)
 
 
-@endpoint("DELETE", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT)
+@endpoint(tag=_TAG, needs=SET_LIMIT)
 def reset_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Remove the override of a limit, or of one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "reset", overrides.reset)
 
 
-@endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
+@endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def pause_limit(
     request: HttpRequest, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
@@ -57,20 +57,20 @@ def pause_limit(
     return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
+@endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def resume_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Resume a limit, or one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("POST", "/limits/{path:name}/try-now", tag=_TAG, needs=PAUSE_LIMIT)
+@endpoint(tag=_TAG, needs=PAUSE_LIMIT)
 def try_breaker(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Let a breaker send a probe at once, for one key or for all open keys. `changed` is false if none is open."""
     subject = _limit_subject(request, name, query, breaker=True)
     return _apply_change(request, subject, "try", lambda subject: probe_now.try_now(subject).is_open)
 
 
-@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
+@endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def pause_function(
     request: HttpRequest, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
@@ -81,13 +81,13 @@ def pause_function(
     return _apply_change(request, _function_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
+@endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def resume_function(request: HttpRequest, name: str, query: Query[BackendQuery]) -> LimitChanged:
     """Resume a function."""
     return _apply_change(request, _function_subject(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("GET", "/limits", tag=_TAG, needs=VIEW_LIMITS)
+@endpoint(tag=_TAG, needs=VIEW_LIMITS)
 def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schemas.Limits:
     """List the limits and the paused functions of a backend."""
     backend = _authorize_backend(request, query)
@@ -104,7 +104,7 @@ def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schem
     )
 
 
-@endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=VIEW_LIMITS)
+@endpoint(tag=_TAG, needs=VIEW_LIMITS)
 def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its permits, and the waiting tasks."""
     subject = _limit_subject(request, name, query)

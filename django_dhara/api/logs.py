@@ -61,7 +61,7 @@ class Logs(BaseModel):
     logs: list[Log] = Field(description="The logs, starting with the earliest run.")
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}/logs", tag="tasks", needs=VIEW_LOGS)
+@endpoint(tag="tasks", needs=VIEW_LOGS)
 def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Logs:
     """Read the logs of a task's runs.
 

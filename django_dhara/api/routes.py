@@ -1,14 +1,13 @@
-"""Builds the API's URL patterns from its endpoints, and guards their views."""
+"""Builds the view of each route from its endpoints, and guards it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
-from django.urls import path, re_path
 from django.utils.cache import get_conditional_response, set_response_etag
-from django.views.decorators.csrf import csrf_exempt
 
 from django_dhara.api import (
     access,
@@ -29,9 +28,6 @@ from django_dhara.api import (
 )
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import api
-from django_dhara.database.views import login_not_required, non_atomic_view
-
-__all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
 #: The modules that declare endpoints. Importing them registers the endpoints with the API.
@@ -63,9 +59,7 @@ def guard_view(
         request.method = original_method
         return response
 
-    guarded: View = csrf_exempt(wrapper)  # `access.authenticate` does the CSRF check for requests that use a session
-    # Opt out of ATOMIC_REQUESTS on all databases, so that a response only reports changes that are already committed.
-    return non_atomic_view(login_not_required(guarded))
+    return wrapper
 
 
 def _raise_for_405(response: HttpResponse) -> HttpResponse:
@@ -110,23 +104,22 @@ def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> 
     return view
 
 
-def _build_patterns() -> list[Any]:
+def _build_views() -> dict[str, View]:
     patterns: list[Any] = api.urls[0]
     views = {str(pattern.pattern): pattern.callback for pattern in patterns}
-    for pattern in patterns:
-        route, _, verb = str(pattern.pattern).rpartition("/")
-        is_ambiguous = route.endswith("<path:name>") and route in views
-        pattern.callback = guard_view(
-            _dispatch_ambiguous_url(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback
-        )
-    page_view = guard_view(page.page_view, is_open=openapi.docs_are_public, error_response=page.error_response)
-    file_view = guard_view(page.file_view, is_open=lambda: True)  # the page needs its files to ask for a token
-    docs_patterns = [
-        path("openapi.json", guard_view(openapi.document_view, is_open=openapi.docs_are_public), name="openapi"),
-        path("docs", page_view, name="docs"),
-        *(path(f"docs/{name}", file_view, {"name": name}, name="docs_file") for name in page.FILES),
-    ]
-    return [*docs_patterns, *patterns, re_path("", guard_view(_not_found))]
+    guarded = {}
+    for route, view in views.items():
+        parent, _, verb = route.rpartition("/")
+        is_ambiguous = parent.endswith("<path:name>") and parent in views
+        guarded[route] = guard_view(_dispatch_ambiguous_url(view, views[parent], verb) if is_ambiguous else view)
+    return guarded | {
+        "openapi.json": guard_view(openapi.document_view, is_open=openapi.docs_are_public),
+        "docs": guard_view(page.page_view, is_open=openapi.docs_are_public, error_response=page.error_response),
+        # The page needs its files to ask for a token.
+        **{f"docs/{name}": guard_view(partial(page.file_view, name=name), is_open=lambda: True) for name in page.FILES},
+        "": guard_view(_not_found),
+    }
 
 
-urlpatterns = _build_patterns()
+#: The view for each route of `urls.py`.
+VIEWS = _build_views()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,7 +21,7 @@ from django_dhara.database import sql
 from django_dhara.encoding import stored_options
 from django_dhara.encoding.calls import plain_text
 from django_dhara.encoding.masking import Secrets
-from django_dhara.encoding.payload import MAX_DEPTH, OPTIONS_KEY, encode_value
+from django_dhara.encoding.payload import OPTIONS_KEY, is_too_deep
 from django_dhara.encoding.tracebacks import QUOTED_FAILURE
 from django_dhara.results import TaskResult, with_warnings
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
@@ -202,11 +201,9 @@ def parse_json_column(text: str | None) -> Any:
     """Parse a JSON column. Returns None for JSON that PostgreSQL accepts but Python cannot handle."""
     try:
         value = None if text is None else json.loads(text)
-        if text and text.count("[") + text.count("{") > MAX_DEPTH:
-            encode_value(value, "value", max_bytes=sys.maxsize)  # raises an exception if the value is nested too deeply
     except (ValueError, RecursionError):
         return None
-    return value
+    return None if text and is_too_deep(text, [value]) else value
 
 
 def parse_json_object(text: str | None) -> dict[str, Any] | None:

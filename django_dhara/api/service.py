@@ -10,8 +10,6 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from django.http import HttpRequest
-from django.urls import register_converter
-from django.urls.converters import UUIDConverter
 from ninja import NinjaAPI
 from ninja.renderers import BaseRenderer
 from pydantic import BaseModel
@@ -22,6 +20,7 @@ from django_dhara.api.body import StrictParser, declare_names, read_fields, reje
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import CancelQuery, NewTask, NewTasks, Payload, ProblemDocument, RetryQuery, Selection
 from django_dhara.api.scope import reject_unknown_parameters
+from django_dhara.api.urls import ENDPOINTS
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -30,6 +29,7 @@ COMMON_ERROR_STATUSES = (400, 401, 403, 404, 405, 413, 415, 429, 503)
 #: The headers with which HTTP makes a change depend on a condition.
 _PRECONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 _KEY_HEADER = "Idempotency-Key"
+_PLACES = {name: (route, method) for route, names in ENDPOINTS.items() for method, name in names.items()}
 
 
 class Renderer(BaseRenderer):
@@ -47,16 +47,9 @@ def _json_default(value: object) -> str:
     raise TypeError(f"Cannot serialize a value of type {type(value).__name__} in a response")
 
 
-class _AnyCaseUUIDConverter(UUIDConverter):
-    regex = "[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
-
-
-register_converter(_AnyCaseUUIDConverter, "dhara_uuid")
-
-
 class Api(NinjaAPI):
     def set_default_exception_handlers(self) -> None:
-        """Bypass django-ninja's exception handlers. `urls.guard_view` turns all exceptions into problem documents."""
+        """Bypass django-ninja's exception handlers. `routes.guard_view` turns all exceptions into problem documents."""
 
 
 api = Api(
@@ -74,8 +67,6 @@ api = Api(
 
 
 def endpoint(
-    method: str,
-    path: str,
     *,
     tag: str,
     needs: Requirement,
@@ -83,7 +74,7 @@ def endpoint(
     problems: tuple[int, ...] = (),
     is_repeatable: bool = False,
 ) -> Callable[[F], F]:
-    """Declare an endpoint.
+    """Declare an endpoint. `urls.py` has its route and method, under the name of the function.
 
     Args:
         answers: the schemas of successful responses, by status. Defaults to 200 with the function's return type.
@@ -93,12 +84,13 @@ def endpoint(
     errors = dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)
 
     def declare(function: F) -> F:
+        route, method = _PLACES[function.__name__]
         compat.evaluate_annotations(function)  # django-ninja would look up their names in the module of the wrapper
         _declare_input(function)
         successes = answers or {200: compat.signature(function).return_annotation}
         decorated_view: F = api.api_operation(
             [method],
-            path.replace("{uuid:", "{dhara_uuid:"),
+            "/" + route.replace("<", "{").replace(">", "}"),
             auth=needs,
             response={**successes, **errors},
             operation_id=function.__name__,

@@ -30,7 +30,7 @@ from django_dhara.telemetry import log_lines
 _TAG = "steps"
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}/steps", tag=_TAG, needs=VIEW_TASKS)
+@endpoint(tag=_TAG, needs=VIEW_TASKS)
 def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.StepListQuery]) -> step_schemas.Steps:
     """List the steps, waits and messages of a task."""
     caller = get_caller(request)
@@ -78,14 +78,14 @@ def _serialize_step(
     )
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/skip-sleep", tag=_TAG, needs=SKIP_SLEEP, problems=(409,), is_repeatable=True)
+@endpoint(tag=_TAG, needs=SKIP_SLEEP, problems=(409,), is_repeatable=True)
 def skip_sleep(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> step_schemas.Skipped:
     """End a sleep of a task, so that the task continues as soon as possible."""
     _change_at_step("skip_sleep", task_id, item.name, get_caller(request), "The task is not in a sleep with this name.")
     return step_schemas.Skipped(id=task_id, answer="skipped")
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/retry-from", tag=_TAG, needs=RETRY, problems=(409,))
+@endpoint(tag=_TAG, needs=RETRY, problems=(409,))
 def retry_from_step(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> schemas.Retried:
     """Retry a DEAD or CANCELED task from a step that is FAILED or TIMED_OUT.
 
@@ -111,7 +111,7 @@ def _change_at_step(verb: Verb, task_id: UUID, name: str, caller: Caller, refusa
     return warnings
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/messages", tag=_TAG, needs=SEND, is_repeatable=True)
+@endpoint(tag=_TAG, needs=SEND, is_repeatable=True)
 def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMessage) -> step_schemas.Sent:
     """Send a message to a task.
 
@@ -122,7 +122,7 @@ def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMess
     return _send(tasks.find_task_database(task_id, caller), task_id, item, caller, tasks.task_not_found(task_id))
 
 
-@endpoint("POST", "/messages", tag=_TAG, needs=SEND, is_repeatable=True)
+@endpoint(tag=_TAG, needs=SEND, is_repeatable=True)
 def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage) -> step_schemas.Sent:
     """Send a message to the task that has a function and an idempotency key.
 

@@ -38,9 +38,7 @@ _HIDDEN: dict[str, Any] = {
 _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits": {}}
 
 
-@endpoint(
-    "POST", "/tasks", tag=_TAG, needs=ENQUEUE, answers={201: schemas.Enqueued, 200: schemas.Enqueued}, problems=(409,)
-)
+@endpoint(tag=_TAG, needs=ENQUEUE, answers={201: schemas.Enqueued, 200: schemas.Enqueued}, problems=(409,))
 def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResponse) -> Status[schemas.Enqueued]:
     """Enqueue a task.
 
@@ -54,14 +52,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     return Status(200 if result.duplicate else 201, _serialize_results([result], caller)[0])
 
 
-@endpoint(
-    "POST",
-    "/tasks/bulk",
-    tag=_TAG,
-    needs=ENQUEUE,
-    answers={201: schemas.EnqueuedTasks, 200: schemas.EnqueuedTasks},
-    problems=(409,),
-)
+@endpoint(tag=_TAG, needs=ENQUEUE, answers={201: schemas.EnqueuedTasks, 200: schemas.EnqueuedTasks}, problems=(409,))
 def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
     """Enqueue several tasks on one backend. Either all of them are enqueued, or none.
 
@@ -109,7 +100,7 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
     return schemas.Enqueued(**{**dict(existing_task), **hidden_fields}, duplicate=True)
 
 
-@endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS)
+@endpoint(tag=_TAG, needs=VIEW_TASKS)
 def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> schemas.Tasks:
     """List tasks.
 
@@ -127,7 +118,7 @@ def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> sch
     return schemas.Tasks(tasks=summaries, next=page.next)
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=VIEW_TASKS)
+@endpoint(tag=_TAG, needs=VIEW_TASKS)
 def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
     caller = get_caller(request)
@@ -161,7 +152,7 @@ def task_not_found(task_id: UUID) -> Problem:
     )
 
 
-@endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL)
+@endpoint(tag=_TAG, needs=CANCEL)
 def cancel_task(request: HttpRequest, task_id: UUID, query: Query[schemas.CancelQuery] = _NO_QUERY) -> schemas.Canceled:
     """Cancel a task, or its whole job. Tasks that wait for its success are canceled, too.
 
@@ -172,7 +163,7 @@ def cancel_task(request: HttpRequest, task_id: UUID, query: Query[schemas.Cancel
     return schemas.Canceled(id=task_id, answer=outcome)
 
 
-@endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, problems=(409,))
+@endpoint(tag=_TAG, needs=RETRY, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID, query: Query[schemas.RetryQuery] = _PLAIN_RETRY) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset.
 

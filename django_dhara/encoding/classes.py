@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -18,7 +18,7 @@ from django_dhara.encoding.annotations import Annotation, is_named_tuple
 from django_dhara.errors import PayloadError
 
 
-def kind_of(cls: type) -> str | None:
+def _find_kind(cls: type) -> str | None:
     """Return the kind of class, such as "enum" or "model", or None if the class does not need an annotation.
 
     The kind is the first item in the type note for an instance of the class.
@@ -32,6 +32,9 @@ def kind_of(cls: type) -> str | None:
     if is_named_tuple(cls):
         return "namedtuple"
     return "pydantic" if hasattr(cls, "model_construct") and hasattr(cls, "model_fields") else None
+
+
+kind_of: Callable[[Any], str | None] = lru_cache(maxsize=1000)(_find_kind)
 
 
 def needs_note(cls: type) -> bool:
@@ -163,6 +166,8 @@ def other_attributes(instance: Any, names: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that an instance has beside the fields `names`. A `cached_property` is computed again."""
     attributes = getattr(instance, "__dict__", {})
     private = getattr(instance, "__pydantic_private__", None) or {}
+    if attributes.keys() <= names.keys():
+        return private
     others = (name for name in attributes.keys() - names.keys() if not name.startswith("__"))
     own = {name: attributes[name] for name in others if not hasattr(getattr(type(instance), name, None), "__get__")}
     return own | private

@@ -70,7 +70,7 @@ def _convert_argument(
         return convert_edited(value, stored_value, note, annotations[argument], root)
     if stored_value is not MISSING and _are_identical(value, stored_value):
         return value
-    return convert_value(value, annotations[argument], root)
+    return convert_value(value, annotations[argument], root, is_stored=False)  # encoding the call checks that
 
 
 def _find_previous(

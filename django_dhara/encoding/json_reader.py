@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import MISSING, fields
+from functools import lru_cache
 from types import UnionType
 from typing import Any, ForwardRef, Literal, LiteralString, NamedTuple, Self, TypeVar, Union, get_args, get_origin
 
@@ -215,12 +216,9 @@ class _Reader:
 
     def _read_dataclass(self, value: Any, hint: Any, location: _Location) -> Any:
         cls = get_origin(hint) or hint
-        required = {
-            field.name: field.init and field.default is MISSING and field.default_factory is MISSING
-            for field in fields(cls)
-        }
+        required, initialized = _dataclass_fields(cls)
         values = self._read_fields(value, hint, required, location)
-        arguments = {field.name: values[field.name] for field in fields(cls) if field.init and field.name in values}
+        arguments = {name: values[name] for name in initialized if name in values}
         try:
             return cls(**arguments)
         except Exception as error:  # noqa: BLE001 - `__post_init__` is user code
@@ -246,8 +244,9 @@ class _Reader:
         values = {}
         for name, item in value.items():
             field = self._root.of_field(cls, name)
+            field_hint = field.value if hint is cls else _substitute(field.value, hint)
             try:
-                values[name] = self.read(item, _substitute(field.value, hint), location.at(key_path(name), field))
+                values[name] = self.read(item, field_hint, location.at(key_path(name), field))
             except _Mismatch as mismatch:
                 if not (pydantic_fields(cls) and mismatch.reason.endswith(_NOT_JSON)):
                     raise
@@ -285,6 +284,13 @@ _CONTAINERS: tuple[tuple[type, str], ...] = (
     (AbstractSet, "set"),
     (Iterable, "list"),
 )
+
+
+@lru_cache(maxsize=1000)
+def _dataclass_fields(cls: Any) -> tuple[dict[str, bool], list[str]]:
+    """Return whether each field is required, and the names that `__init__()` takes."""
+    required = {each.name: each.init and each.default is each.default_factory is MISSING for each in fields(cls)}
+    return required, [each.name for each in fields(cls) if each.init]
 
 
 def _definition_of(hint: Any, label: str) -> Any:

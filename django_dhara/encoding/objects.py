@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Context, Decimal
+from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -47,10 +48,15 @@ def list_objects(encoded: Encoded) -> list[str]:
 
 def object_name(model: type[Model], key: object) -> str:
     """Return an instance's name in the index. Proxies and child models have that of the row that they extend."""
-    meta: Any = model._meta.concrete_model._meta  # type: ignore[union-attr]  # noqa: SLF001
+    return f"{_label_of(model)}:{normalize_key(model, key)}"
+
+
+@cache
+def _label_of(model: Any) -> str:
+    meta = model._meta.concrete_model._meta  # noqa: SLF001
     while meta.pk.remote_field and meta.pk.remote_field.parent_link:
         meta = meta.pk.related_model._meta.concrete_model._meta  # noqa: SLF001
-    return f"{meta.label_lower}:{normalize_key(model, key)}"
+    return str(meta.label_lower)
 
 
 def normalize_key(model: type[Model], key: object) -> str:
@@ -71,7 +77,8 @@ def find_references(args: Sequence[Any], kwargs: dict[str, Any], types: Any) -> 
     """Yield the instances among plain arguments, given the notes of both. Values that do not fit are skipped."""
     for position, (value, note) in enumerate(zip(args, types[0], strict=False)):
         yield from _find(value, note, ("args", position))
-    yield from _find(kwargs, ["dict", types[1]], ("kwargs",))
+    if kwargs:
+        yield from _find(kwargs, ["dict", types[1]], ("kwargs",))
 
 
 def _find(value: Any, note: Note, path: tuple[str | int, ...]) -> Iterator[Reference]:

@@ -30,6 +30,7 @@ __all__ = [
     "encode_scalars",
     "encode_value",
     "from_plain",
+    "is_too_deep",
     "is_typed",
     "plain",
     "read",
@@ -125,9 +126,7 @@ def _decode(text: str) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
     except (TypeError, ValueError) as error:
         raise PayloadError(f"the arguments cannot be read: {error}") from error
     args, kwargs = _parts(row)
-    # Count the brackets first, which is much faster than measuring the depth. The depth can exceed the limit only if
-    # the number of brackets does, and that is rare.
-    if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
+    if len(text) > MAX_DEPTH and is_too_deep(text, [args, kwargs]):
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     match row.get("types"):
         case {"order": [*order]} if all(type(position) is int for position in order):
@@ -282,16 +281,18 @@ def _json_type_name(value: object) -> str:
     return names.get(type(value), "a number")
 
 
-def _depth(*level: Any) -> int:
-    containers = list(level)
-    depth = 0
-    while containers:
-        depth += 1
-        children = (
-            item for container in containers for item in (container.values() if type(container) is dict else container)
-        )
-        containers = [item for item in children if type(item) in (list, dict)]
-    return depth
+def is_too_deep(text: str, values: list[Any]) -> bool:
+    """Return whether any of the values that were parsed from this JSON text is nested more than `MAX_DEPTH` deep."""
+    if text.count("[") + text.count("{") <= MAX_DEPTH:  # much faster than measuring the depth
+        return False
+    for _ in range(MAX_DEPTH):
+        values = [
+            item
+            for each in values
+            if type(each) in (list, dict)
+            for item in (each.values() if type(each) is dict else each)
+        ]
+    return any(type(each) in (list, dict) for each in values)
 
 
 def _one_line(text: str) -> str:

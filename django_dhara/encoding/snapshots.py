@@ -8,6 +8,7 @@ from copy import copy
 from dataclasses import fields
 from typing import Any
 
+from django.db.models import Model
 from django.utils.datastructures import MultiValueDict
 
 from django_dhara.encoding.annotations import is_named_tuple
@@ -21,7 +22,7 @@ def snapshot(arguments: Any) -> Any:
     `deepcopy()` would also copy model instances, which may still be saved, and the results of tasks.
     """
     for value in arguments.values() if type(arguments) is dict else arguments:
-        if type(value) not in SCALARS:
+        if type(value) not in SCALARS and not issubclass(type(value), Model):
             return _copy(arguments, {}, MAX_DEPTH)
     return arguments
 

@@ -92,6 +92,7 @@ class Converter(Walk):
         #: Notes are not shortened once they name a class, because unique keys and links to instances read them.
         self._may_shorten = True
         self._records: dict[type, tuple[int, Any]] = {}
+        self._names: dict[tuple[type, Annotation], str] = {}
 
     def convert(self, value: object, annotation: Annotation, root: str, depth: int = 1) -> Converted:
         """Return a value as plain JSON, with its note.
@@ -295,8 +296,9 @@ class Converter(Walk):
 
     def _name(self, kind: str, cls: type, place: _Place, alternative: str) -> str:
         """Return the name under which a class is stored. It must be in the annotation."""
-        if (name := _find_class(kind, cls, place.annotation)) is None:
+        if (name := self._names.get((cls, place.annotation)) or _find_class(kind, cls, place.annotation)) is None:
             raise _not_annotated(cls, place.annotation, alternative)
+        self._names[cls, place.annotation] = name
         self._may_shorten &= not name.startswith(ONE_OF_SEVERAL)
         return name
 
@@ -533,8 +535,10 @@ def plain_key(instance: Any, field: Any) -> Any:
 
 
 def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
-    with _refusing_undefined_names():
+    try:  # entering a context manager would take longer than the call
         return classes_of_kind(kind, annotation)
+    except UnresolvedAnnotation as error:
+        raise Refused(str(error), PayloadTypeError) from error
 
 
 @contextmanager

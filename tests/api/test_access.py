@@ -38,7 +38,7 @@ def test_every_address_is_in_the_table():
     found = [pattern for pattern in get_resolver().url_patterns if str(pattern.pattern) == "dhara/"]
     [api] = found[0].url_patterns
     *routes, nothing = api.url_patterns
-    names = {pattern.name for pattern in routes} - {"api-root", "docs_file"}
+    names = {pattern.name for pattern in routes} - {"docs_file"}
     assert str(nothing.pattern) == ""
     assert set(ROUTES) | {"openapi", "docs"} == set(CALLS)
     assert names <= set(CALLS)

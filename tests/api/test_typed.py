@@ -2,10 +2,12 @@
 
 from datetime import date, timedelta
 from decimal import Decimal
+from unittest import mock
 
 import pytest
 
 from django_dhara import Limit, Topic, cron, on, schedules, task
+from django_dhara.encoding.typed import Converter
 from django_dhara.events import topics
 from django_dhara.models import Schedule, Task
 from django_dhara.testing import run_all
@@ -173,3 +175,9 @@ def test_an_unchanged_payload_stays_untyped(api, day):
     shown = put(api, payload={"day": day}, typed=False).json()["payload"]
     assert put(api, payload=shown).status_code == 200
     assert scheduled_arguments() == {"day": day}
+
+
+def test_the_arguments_are_encoded_only_for_the_row_and_for_the_response(api):
+    with mock.patch.object(Converter, "convert", autospec=True, side_effect=Converter.convert) as convert:
+        assert api.post("/tasks", a_call()).status_code == 201
+    assert convert.call_count == 2

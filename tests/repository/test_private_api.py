@@ -54,7 +54,6 @@ from django.db.models import Count, Window
 from django.db.models.functions import RowNumber
 from django.dispatch import Signal
 from django.http import HttpResponse
-from django.urls import path
 from django.utils.translation import gettext_lazy
 from psycopg.pq import ExecStatus
 
@@ -1304,14 +1303,6 @@ def test_the_classes_of_pydantic_can_be_recognized():
     assert (pydantic.RootModel[int].__pydantic_root_model__, Box.__pydantic_root_model__) == (True, False)
 
 
-@relies_on("Django", "path", "api/urls.py")
-def test_a_path_accepts_the_name_of_a_module_and_imports_it_on_first_use():
-    """`include()` imports the module at once, so every child of a worker would load django-ninja."""
-    resolver = path("a/", ("a_missing_module", None, None))
-    with pytest.raises(ModuleNotFoundError, match="a_missing_module"):
-        resolver.resolve("a/b")
-
-
 @relies_on(
     "django-ninja",
     "set_default_exception_handlers get_openapi_schema urls",
@@ -1609,7 +1600,6 @@ BY_TEXT = {
     "write=": "file.write = ",
     "EmailMultiAlternatives": "EmailMultiAlternatives.__mro__",
     "lock": "raw.lock",
-    "path": '("django_dhara.api.routes", None, None)',
     "receivers": "signal.receivers",
     "set_default_exception_handlers": "def set_default_exception_handlers(",
     "urls": "api.urls[0]",

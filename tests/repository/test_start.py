@@ -102,8 +102,9 @@ assert not isinstance(limits.pause, mock.Mock) and mock.create_autospec(schedule
 
 
 def test_the_urls_of_the_api_load_its_endpoints_on_first_use():
-    """Each child process of a worker imports the URLconf."""
-    assert {name for name in modules_after("import django_dhara.api.urls") if name.startswith("api.")} == {"api.urls"}
+    """`check` and `reverse()` read all patterns, and each child process of a worker imports the URLconf."""
+    code = "from django.urls import get_resolver as get; r = get('django_dhara.api.urls'); r.check(); r.reverse('docs')"
+    assert {name for name in modules_after(code) if name.startswith("api.")} == {"api.urls"}
 
 
 def test_a_settings_module_can_import_the_options_of_a_task(tmp_path):
