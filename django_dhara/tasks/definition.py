@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import cache
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
@@ -28,10 +28,10 @@ from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.backoff import Backoff
 from django_dhara.tasks.options import (
-    Delay,
+    CALL_OPTIONS,
     LimitOption,
-    NoDelay,
     TaskLimits,
+    check_call_options,
     check_collection,
     check_options,
     convert_options,
@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 #: The maximum size, as JSON, of the arguments of a schedule that is declared in code.
 MAX_SCHEDULED_BYTES = 1_000_000
+
+_T = TypeVar("_T", bound=DjangoTask)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,7 +138,6 @@ class Task(DjangoTask, Generic[P, R]):
     def __post_init__(self) -> None:
         convert_options(self)
         check_options(self)
-        object.__setattr__(self, "delay", _to_delay(self.delay))
         if not self._is_routed:
             _apply_route(self)
         # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
@@ -224,7 +225,14 @@ class Task(DjangoTask, Generic[P, R]):
         if run_after is not None:
             start = time_or_delay(run_after, "run_after")
             changes["delay"], changes["run_after"] = (start, None) if isinstance(start, timedelta) else (None, start)
-        return replace(self, _named=tuple({*self._named, *changes}), **changes)
+        copy = copy_task(self, _named=tuple({*self._named, *changes}), **changes)
+        if type(self) is Task and changes.keys() <= CALL_OPTIONS:
+            check_call_options(copy)
+            if copy.run_after:
+                copy.get_backend().validate_task(copy)
+        else:
+            copy.__post_init__()
+        return copy
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the function by its path, as Django 6.1 does.
@@ -272,12 +280,6 @@ def _apply_route(task: Task) -> None:
         object.__setattr__(task, name, value)
 
 
-def _to_delay(delay: timedelta | None) -> Delay:
-    if delay is None:
-        return NoDelay()
-    return delay if isinstance(delay, Delay) else Delay(delay.days, delay.seconds, delay.microseconds)
-
-
 def _unpickled(path: str, options: dict[str, Any]) -> Task:
     try:
         decorated = import_string(path)
@@ -291,10 +293,10 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
     return replace(decorated, **options)
 
 
-def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
+def copy_task(task: _T, **changes: Any) -> _T:
     """Copy a task with different options. They are not validated, since they may come from other code or settings."""
     task_class: Any = type(task)
-    copy: DjangoTask = object.__new__(task_class)
+    copy: _T = object.__new__(task_class)
     for name in _field_names(task_class):
         object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy

@@ -130,7 +130,7 @@ class Replay(Action):
                 "committed. Try again after that transaction ends."
             )
             return Result(message)
-        except Exception as error:  # routers and hooks are user code, and earlier batches have committed
+        except Exception as error:  # noqa: BLE001 - routers and hooks are user code, and earlier batches are committed
             # Only Dhara's own errors are known to hide secrets.
             frame = traceback.extract_tb(error.__traceback__)[-1]
             location = f"{frame.filename}:{frame.lineno}"
