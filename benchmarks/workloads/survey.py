@@ -36,7 +36,7 @@ CASES = {
     "publish": Case("calls:publish_events", "single", 5, 200),
     "collect": Case("calls:collect_values", "single", 5, 200),
     "send": Case("calls:send_messages", "single", 5, 200),
-    "send_mass_mail": Case("calls:send_mails", "bulk", 5, 500),
+    "send_mass_mail": Case("calls:send_mails", "build_mails", 5, 500),
     "schedules.set": Case("calls:set_schedules", "single", 5, 200),
     "limits.set": Case("calls:set_limits", "single", 5, 200),
     "get_result": Case("calls:get_results", "read_each", 5, 200),

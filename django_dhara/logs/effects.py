@@ -65,6 +65,9 @@ class MailNumbers:
     def take(self) -> int:
         return heappop(self._free) if self._free else next(self._new)
 
+    def free(self, number: int) -> None:
+        heappush(self._free, number)
+
     def free_on_rollback(self, number: int, connection: Any) -> None:
         """Django has no hook for a rollback, but it then drops the `on_commit` callbacks without calling them."""
         if connection.in_atomic_block:
@@ -72,7 +75,7 @@ class MailNumbers:
             def keep() -> None:
                 finalizer.detach()
 
-            finalizer = weakref.finalize(keep, heappush, self._free, number)
+            finalizer = weakref.finalize(keep, self.free, number)
             transaction.on_commit(keep, using=connection.alias)
 
 

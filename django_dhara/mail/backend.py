@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 #: The size limit for the copies of the recipient list and the subject that are shown in the admin. With
 #: `keep_summary`, the recipient list may be longer.
 MAX_SHOWN_BYTES = 1000
+#: Messages share a statement only up to this size, because they may have large attachments.
+MAX_STATEMENT_BYTES = 4_000_000
 #: The backends that are known to build the MIME message.
 _MIME_BACKENDS = (SMTPBackend, console.EmailBackend, locmem.EmailBackend)
 
@@ -121,9 +123,9 @@ class EmailBackend(BaseEmailBackend):
         backend = backend_of(calls[0].task)
         # With `fail_silently`, the savepoint keeps the caller's transaction usable after an error.
         with backend.atomic() if len(calls) > 1 or self.fail_silently else nullcontext():
-            # Use one statement per message, because attachments could make a combined statement too large.
-            for call in calls:
-                enqueue_once(backend, call)
+            size = max(MAX_STATEMENT_BYTES // max(len(call.private) for call in calls), 1)
+            for start in range(0, len(calls), size):
+                enqueue_once(backend, calls[start : start + size])
         return len(calls)
 
     def _send_report(self, message: EmailMessage, report: Report) -> int:

@@ -9,6 +9,7 @@ until the sender has completed.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, cast
@@ -39,36 +40,55 @@ if TYPE_CHECKING:
 _CELERY_RETRY = "django_dhara.contrib.celery.exceptions.Retry"
 
 
-def enqueue_once(backend: QueueBackend, call: Call) -> None:
-    """Enqueue a message, unless an earlier run of the current task has done so, and its delivery has not failed."""
+def enqueue_once(backend: QueueBackend, calls: Sequence[Call]) -> None:
+    """Enqueue messages, except those that an earlier run of the current task has enqueued and that have not failed."""
     run = cast("Run | None", current_run.get()) or active_run.get()  # the jobs of a thread pool only have the latter
     if run is None or current_effects.get() is None:  # error reports are not tracked
-        backend.enqueue_many([call])
+        backend.enqueue_many(calls)
         return
-    prefix = _key_prefix(run, call)
-    numbers = run.effects.mail_numbers[prefix]
-    while True:
-        number = numbers.take()
-        keyed_call = replace(call, task=copy_task(call.task, idempotency_key=f"{prefix} {number}"))
-        if (earlier := _enqueue_or_find(backend, keyed_call, run)) is None:
-            numbers.enqueued.add(number)
-            break
-        if number not in numbers.enqueued and not _has_failed(backend, earlier):
+    messages = [(call, _key_prefix(run, call)) for call in calls]
+    while messages:
+        messages = _try_next_numbers(backend, messages, run)
+
+
+def _try_next_numbers(backend: QueueBackend, messages: list[tuple[Call, str]], run: Run) -> list[tuple[Call, str]]:
+    """Give each message and prefix its next number. Return those whose number cannot be used."""
+    counters = run.effects.mail_numbers
+    numbered = [(call, prefix, counters[prefix].take()) for call, prefix in messages]
+    try:
+        found = _enqueue_or_find(backend, [_with_key(*message) for message in numbered], run)
+    except BaseException:
+        for _, prefix, number in numbered:
+            counters[prefix].free(number)
+        raise
+    left = []
+    for (call, prefix, number), earlier in zip(numbered, found, strict=True):
+        if earlier is None:
+            counters[prefix].enqueued.add(number)
+        elif number not in counters[prefix].enqueued and not _has_failed(backend, earlier):
             _report(run, call, earlier)
-            break
-    numbers.free_on_rollback(number, connections[backend.settings.database])
+        else:
+            left.append((call, prefix))
+            continue
+        counters[prefix].free_on_rollback(number, connections[backend.settings.database])
+    return left
 
 
-def _enqueue_or_find(backend: QueueBackend, call: Call, run: Run) -> TaskResult | None:
-    """Enqueue a call, or return the task that already has its key."""
+def _with_key(call: Call, prefix: str, number: int) -> Call:
+    return replace(call, task=copy_task(call.task, idempotency_key=f"{prefix} {number}"))
+
+
+def _enqueue_or_find(backend: QueueBackend, calls: list[Call], run: Run) -> list[TaskResult | None]:
+    """Enqueue calls. For each, return the task that already has its key, or None."""
     token = current_task.set(run.claim.id)  # the job of a thread pool does not know its task
     try:
-        [result] = backend.enqueue_many([call])
-    except IdempotencyConflict as error:  # the summary has the recipients in another order
-        return backend.get_result(str(error.task_id))
+        return [result if result.duplicate else None for result in backend.enqueue_many(calls)]
+    except IdempotencyConflict as error:  # a summary has the recipients in another order
+        if len(calls) == 1:
+            return [backend.get_result(str(error.task_id))]
+        return [_enqueue_or_find(backend, [call], run)[0] for call in calls]
     finally:
         current_task.reset(token)
-    return result if result.duplicate else None
 
 
 def _key_prefix(run: Run, call: Call) -> str:

@@ -7,6 +7,7 @@ from email.message import MIMEPart
 from email.mime.multipart import MIMEMultipart
 from email.mime.text import MIMEText
 from itertools import count
+from unittest import mock
 from uuid import UUID, uuid4
 
 import django
@@ -14,12 +15,15 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.conf import LazySettings
 from django.core import mail
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models import F
+from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_dhara import Discard, Snooze, cancel, revive
+from django_dhara.backend import DharaBackend
 from django_dhara.encoding import seals
+from django_dhara.mail import backend as email_backend
 from django_dhara.models import Task as Row
 from django_dhara.operate import transitions
 from django_dhara.pruning import old_tasks, retention
@@ -65,6 +69,36 @@ def test_a_bug_at_the_fourth_customer_sends_each_earlier_customer_one_mail(eithe
     assert smtp.recipients == addresses
     assert {warning.kind for warning in result.warnings} == {"mail_suppressed"}
     assert result.warnings[-1].message.endswith("Messages suppressed so far: 3.")
+
+
+def mass_mail(*recipients):
+    return mail.send_mass_mail([("Hi", "", None, [f"{name}@example.com" for name in to]) for to in recipients])
+
+
+def test_a_retry_sends_only_the_new_messages_of_a_mass_mail(either, smtp):
+    """In the second run, the recipients of one message have another order."""
+    runs = iter([["a", "bc", "a"], ["a", "d", "a", "a", "cb"]])
+    fails_after(lambda context: mass_mail(*next(runs)), attempts=2)
+    assert sorted("".join(address[0] for address in to) for to in smtp.recipients) == ["a", "a", "a", "bc", "d"]
+
+
+def test_a_mass_mail_that_could_not_be_enqueued_uses_no_numbers(db, smtp):
+    def body(context):
+        if context.attempt == 1:
+            with mock.patch.object(DharaBackend, "enqueue_many", side_effect=OSError), suppress(OSError):
+                mass_mail("a", "b")
+        mass_mail("a", "b")
+
+    fails_after(body, attempts=2)
+    assert len(smtp.received) == 2
+
+
+@pytest.mark.parametrize(("max_bytes", "inserts"), [(email_backend.MAX_STATEMENT_BYTES, 1), (1, 20)])
+def test_the_messages_of_a_mass_mail_share_a_statement_unless_they_are_large(db, smtp, monkeypatch, max_bytes, inserts):
+    monkeypatch.setattr(email_backend, "MAX_STATEMENT_BYTES", max_bytes)
+    with CaptureQueriesContext(connection) as queries:
+        assert mass_mail(*"abcdefghijklmnopqrst") == mails.count() == 20
+    assert sum("INSERT INTO dhara_task" in query["sql"] for query in queries) == inserts
 
 
 def test_two_equal_mails_of_one_run_both_go_out_once(either, smtp):

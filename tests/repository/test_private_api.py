@@ -852,7 +852,7 @@ def test_the_functions_for_responses(rf, caplog):
 @relies_on(
     "Django",
     "django.urls.URLPattern django.urls.get_resolver django.urls.converters.UUIDConverter",
-    "admin/readonly.py admin/registration.py api/body.py api/service.py contrib/celery/_libraries.py",
+    "admin/readonly.py admin/registration.py api/body.py api/urls.py contrib/celery/_libraries.py",
 )
 def test_the_view_of_a_url_pattern_can_be_replaced():
     """Every view of the admin and the API is wrapped, and a check looks for views that need Celery."""
@@ -1627,7 +1627,6 @@ NOT_CHECKED_AT_START = {
     "Without it, a test database can count as a copy.": "_TestState",
     "Only the admin and the HTTP API use them.": """
         django.contrib.admin.* django.forms.* _body _changelist_filters _popup _registry _reject _to_field get_app_list
-        path
     """,
     "Only commands and migrations use them.": """
         django.apps.* django.core.management.* django.db.migrations.* django.db.backends.postgresql.schema.* _out

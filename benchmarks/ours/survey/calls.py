@@ -97,8 +97,7 @@ def send_messages(count):
 
 
 def send_mails(count):
-    mails = [("Your order", "It is on its way.", "shop@example.com", [f"{i}@example.com"]) for i in range(count)]
-    return partial(send_mass_mail, mails)
+    return partial(send_mass_mail, tasks.new_mails(count))
 
 
 def set_schedules(count):

@@ -10,12 +10,13 @@ from pathlib import Path
 from django.conf import settings
 from django.contrib import admin
 from django.contrib.auth.models import User
+from django.core.mail import EmailMessage
 from django.db import connection
 from django.http import JsonResponse
 from django.test import Client
 from django.urls import include, path
 
-from benchmarks.ours.survey.tasks import for_each, new_lines, new_tasks, new_users, own_rows, plain
+from benchmarks.ours.survey.tasks import for_each, new_lines, new_mails, new_tasks, new_users, own_rows, plain
 from benchmarks.peers.shared import harness
 from django_dhara import enqueue_many
 
@@ -65,6 +66,12 @@ def store_lines(count):
 
 def dump_lists(count):
     return partial(json.dumps, [[i, 1] for i in range(count)])
+
+
+def build_mails(count):
+    """Any email backend builds each message."""
+    mails = [EmailMessage(*mail) for mail in new_mails(count)]
+    return lambda: enqueue_many([plain.bind(len(mail.message().as_bytes())) for mail in mails])
 
 
 def check_site(queue):

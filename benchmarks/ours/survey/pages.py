@@ -127,4 +127,4 @@ def cancel_selected(count):
 
 
 def retry_selected(count):
-    return _act("revive", new_tasks(count, "DEAD"), "PENDING")
+    return _act("retry", new_tasks(count, "DEAD"), "PENDING")

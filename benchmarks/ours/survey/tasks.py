@@ -118,6 +118,10 @@ def new_lines(count):
     return [{"sku": f"SKU-{i}", "quantity": i % 7, "price": f"{i}.95"} for i in range(count)]
 
 
+def new_mails(count):
+    return [("Your order", "It is on its way.", "shop@example.com", [f"{i}@example.com"]) for i in range(count)]
+
+
 def for_each(function, items):
     """Return a call that passes each item to the function."""
     return lambda: [function(item) for item in items]

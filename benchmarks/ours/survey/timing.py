@@ -18,7 +18,8 @@ _REPEATS, _SECONDS = 7, 3.0
 _KEPT_TABLES = ("dhara_task", "dhara_token", "dhara_environment", "dhara_origin", "dhara_migration")
 _STATEMENTS = """
     SELECT coalesce(sum(calls), 0) FROM pg_stat_statements
-    WHERE query !~ 'pg_stat_statements' AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+    WHERE query !~ 'pg_stat_statements|FOR KEY SHARE OF x' -- PostgreSQL's checks of foreign keys
+      AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
 
 
