@@ -56,7 +56,7 @@ def _latencies(section: Mapping[str, Any], folder: Path) -> Iterator[str]:
 
 def _shapes(section: Mapping[str, Any], folder: Path) -> Iterator[str]:
     """Throughput by what else is in the table."""
-    rows = section["rows"]
+    rows = {name: row for name, row in section["rows"].items() if "rate" in row["medians"]}
     with _picture(folder / "w7-shapes.svg", "tasks/s", "") as axes:
         axes.barh(list(rows), [row["medians"]["rate"] for row in rows.values()])
         axes.invert_yaxis()

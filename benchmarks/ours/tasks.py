@@ -8,7 +8,7 @@ from django_dhara import task
 
 if harness.WORKLOAD.startswith("W19"):
     from benchmarks.ours import real  # noqa: F401  # Workers and their child processes only discover this module.
-elif harness.WORKLOAD == "W8 aged":
+elif harness.WORKLOAD == "observed":
     from benchmarks.ours import observed  # noqa: F401
 elif harness.WORKLOAD in {"W22", "W23", "W24"}:
     from benchmarks.ours import durable  # noqa: F401

@@ -9,6 +9,7 @@ from benchmarks.measure import percentile, rate
 from benchmarks.ours.done import Done, exact_rate
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, OnProgress, Trial
+from benchmarks.workloads.steady import OBSERVED, measure_window, steady_load, watch
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
 _DRAINED = 60_000
@@ -18,7 +19,7 @@ _ID = "(lpad(to_hex({first} + i), 12, '0') || '7' || left(md5(i::text), 3) || 'a
 _ROWS = """
     INSERT INTO dhara_task (id, backend, function, queue, priority, run_at, payload, max_attempts, state, enqueued_at,
                             lease, worker_id, started_at, attempted_at, finished_at, result)
-    SELECT {id}, 'default', 'benchmarks.ours.tasks.noop', {queue}, {priority}, {run_at},
+    SELECT {id}, 'default', 'benchmarks.ours.tasks.{function}', {queue}, {priority}, {run_at},
            jsonb_build_object('args', jsonb_build_array(i), 'kwargs', '{{}}'::jsonb), 5, '{state}',
            now() - interval '2 h', {finished}
     FROM generate_series(1, {count}) AS i
@@ -39,6 +40,15 @@ _SHAPES: dict[str, tuple[dict[str, object], ...]] = {
 }
 #: Before and after ANALYZE. The query plan must not depend on it.
 _STATES = ("fresh", "analyzed")
+_ALONE = "20/s alone"
+#: The tasks that wait beside a steady load, and that its worker cannot take.
+_BESIDE: dict[str, tuple[dict[str, object], ...]] = {
+    _ALONE: (),
+    "20/s beside 200,000 of a missing function": ({"count": 200_000, "function": "removed"},),
+    "20/s beside 10,000 idle queues": (
+        {"count": 10_000, "queue": "'queue-' || i", "run_at": "now() + interval '1 d'"},
+    ),
+}
 
 
 class W7(Workload):
@@ -46,21 +56,34 @@ class W7(Workload):
     title = "Large tables"
     measures = (
         "One worker process runs 60,000 no-op tasks from a table that also contains other rows. Claims of 100 tasks "
-        "are timed separately. Each table is measured before its first ANALYZE (fresh) and after it (analyzed)."
+        "are timed separately. Each table is measured before its first ANALYZE (fresh) and after it (analyzed). "
+        "The last parts run 20 tasks/s for a minute, with alerts on and metrics read every 15 seconds, beside tasks "
+        "that the worker cannot take. Server time is the execution time in pg_stat_statements."
     )
     prediction = (
         "Every table drains as fast as the otherwise empty one (0.95 to 1.05 x), because a claim jumps along the index "
-        "of ready tasks and reads only the rows that it takes. The p99 of a claim is 5 ms, or 8 ms with 50 queues."
+        "of ready tasks and reads only the rows that it takes. The p99 of a claim is 5 ms, or 8 ms with 50 queues. "
+        "Tasks that the worker cannot take add half to the server time, since only rare scans read them."
     )
     predicted: ClassVar[dict[str, float]] = {}
-    metrics = (Metric("rate", "tasks/s"), Metric("p50", "claim p50 ms", 2), Metric("p99", "claim p99 ms", 2))
+    metrics = (
+        Metric("rate", "tasks/s"),
+        Metric("p50", "claim p50 ms", 2),
+        Metric("p99", "claim p99 ms", 2),
+        Metric("server", "server, % of a core", 1),
+        Metric("wait", "wait p99 ms", 1),
+    )
     primary = "rate"
-    paired = ("rate",)
+    paired = ("rate", "server")
     when_paired = "With --against, single claims are not timed and the rate is read from the task rows."
     _SLOTS, _CLAIMS = 20, 200
+    _WARM_UP_SECONDS, _SECONDS = 15.0, 60.0
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
-        return tuple(f"{shape}, {state}" for shape in _SHAPES for state in _STATES)
+        return (*(f"{shape}, {state}" for shape in _SHAPES for state in _STATES), *_BESIDE)
+
+    def is_once(self, part: str) -> bool:
+        return part in _BESIDE
 
     def takes(self, contender: Contender, part: str) -> bool:
         return contender.name == US
@@ -69,6 +92,8 @@ class W7(Workload):
         return part
 
     def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
+        if part in _BESIDE:
+            return self._pace(lane, part, scale, on_progress)
         shape, state = part.rsplit(", ", 1)
         template = lane.further_template(f"{list(_SHAPES).index(shape)}", statements(shape, scale))
         drained = scale.count(_DRAINED)
@@ -83,6 +108,15 @@ class W7(Workload):
             if scale.against:
                 speed = exact_rate(trial.query, drained, f"finished_at >= {began}")
         return Outcome({"rate": speed} | claims)
+
+    def _pace(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
+        with lane.trial(OBSERVED) as trial:
+            for statement in (*statements(part, scale), "ANALYZE dhara_task"):
+                trial.query(statement)
+            with trial.workers(1, 0) as workers, steady_load(trial, workers) as processes:
+                watch(processes, self._WARM_UP_SECONDS)
+                found = measure_window(trial, processes, scale.seconds(self._SECONDS), on_progress)
+        return Outcome({"server": found.figures["server"], "wait": found.figures["p99"]}, found.series)
 
     def _claims(self, lane: Lane, template: str, state: str, drained: int) -> dict[str, float]:
         with lane.trial(self.name, template) as trial:
@@ -102,15 +136,19 @@ class W7(Workload):
             for shape in _SHAPES
             for state in _STATES
         ),
+        *(
+            Target(part, "server", 2.0, 1.5, at_most=True, of=(_ALONE,), says=f"{part}: server time")
+            for part in list(_BESIDE)[1:]
+        ),
     )
 
 
 def statements(shape: str, scale: Scale) -> list[str]:
     """The SQL that fills the table."""
     filled, first = [], 0x18_0000_0000_00
-    for rows in _SHAPES[shape]:
+    for rows in (_SHAPES | _BESIDE)[shape]:
         is_finished = rows.get("state") == "COMPLETED"
-        values = {"queue": "'default'", "priority": 0, "run_at": _DUE, "state": "PENDING"} | rows
+        values = {"function": "noop", "queue": "'default'", "priority": 0, "run_at": _DUE, "state": "PENDING"} | rows
         values["count"] = scale.count(int(str(rows["count"])))
         values["finished"] = _FINISHED if is_finished else _NOT_FINISHED
         filled.append(_ROWS.format(id=_ID.format(first=first), **values))

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
 import psycopg
 
-from benchmarks import usage
 from benchmarks.contender import Contender
 from benchmarks.measure import percentile, rate
 from benchmarks.ours.done import Done
-from benchmarks.process import Process, wait_until
+from benchmarks.process import Process
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, OnProgress, Trial, no_progress
 from benchmarks.workloads.aging import age
+from benchmarks.workloads.steady import OBSERVED, PER_SECOND, WAITS, measure_window, steady_load, watch
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
 _WITHOUT, _WITH = "without", "with the snapshot"
-_WAITS = "SELECT extract(epoch FROM attempted_at - enqueued_at)::float8 * 1000 FROM dhara_task"
 _CHURN, _AGED, _OLDER = "500,000 in bulk", "after 900,000", "after 3.6 million"
+_BURST = "after a burst"
 #: The earlier tasks and the workers of each aged table.
 _AGES = {_AGED: (900_000, 1), _OLDER: (3_600_000, 4)}
 
@@ -35,7 +34,8 @@ class W8(Workload):
         "tasks, such as a report or pg_dump. The other parts run 20 tasks/s for 2 minutes, after a warm-up of 30 "
         "seconds, with alerts on and metrics read every 15 seconds: one worker after 900,000 tasks, and four after 3.6 "
         "million. Bulk SQL inserts those earlier tasks, assigns them to the workers and completes them, which leaves "
-        "the same dead rows and index entries as real runs. Without the snapshot, they are vacuumed. Server time is "
+        "the same dead rows and index entries as real runs. Without the snapshot, they are vacuumed. The last part has "
+        "the same load, and measures the 30 seconds after one worker has really run 900,000 tasks. Server time is "
         "the execution time in pg_stat_statements. It omits statements that time out, so failed metrics are counted."
     )
     prediction = (
@@ -54,6 +54,7 @@ class W8(Workload):
         Metric("unread", "failed metrics"),
     )
     primary = "rate"
+    paired = ("server",)
     targets = (
         *(
             Target(f"{_CHURN}, {_WITH}", metric, 0.8, 0.95, of=(f"{_CHURN}, {_WITHOUT}",), says=f"{tasks}: tasks/s")
@@ -64,16 +65,17 @@ class W8(Workload):
                 f"{aged}, {_WITH}", "server", must, aim, at_most=True, of=(f"{aged}, {_WITHOUT}",),
                 says=f"{aged}: server time",
             )
-            for aged, must, aim in ((_AGED, 1.5, 1.1), (_OLDER, 2.0, 1.2))
+            for aged, must, aim in ((_AGED, 1.5, 1.1), (_OLDER, 2.0, 1.2), (_BURST, 1.5, 1.2))
         ),
         *(Target(f"{aged}, {_WITH}", "p99", 250, 50, at_most=True, says=f"{aged}: wait p99 ms") for aged in _AGES),
     )  # fmt: skip
     _TASKS, _BACKLOG, _SLOTS = 500_000, 20_000, 20
-    _PER_SECOND, _WARM_UP_SECONDS, _SECONDS, _SCRAPE_SECONDS = 20, 30.0, 120.0, 15.0
+    _WARM_UP_SECONDS, _SECONDS = 30.0, 120.0
+    _BURST_TASKS, _AFTER_BURST_SECONDS = 900_000, 30.0
     _TIMEOUT_SECONDS = 3600.0
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
-        return tuple(f"{load}, {snapshot}" for load in (_CHURN, *_AGES) for snapshot in (_WITHOUT, _WITH))
+        return tuple(f"{load}, {snapshot}" for load in (_CHURN, *_AGES, _BURST) for snapshot in (_WITHOUT, _WITH))
 
     def takes(self, contender: Contender, part: str) -> bool:
         return contender.name == US
@@ -90,43 +92,35 @@ class W8(Workload):
         if load == _CHURN:
             with lane.trial(self.name) as trial, _snapshot(trial, held=is_held):
                 return self._churn(trial, scale, on_progress)
-        earlier, count = _AGES[load]
+        earlier, count = _AGES.get(load, (self._BURST_TASKS, 1))
+        first, second = (lambda share: on_progress(share / 2)), (lambda share: on_progress(0.5 + share / 2))
         # The workers start first, because the dead index entries of running tasks must have their ids.
-        with lane.trial("W8 aged") as trial, trial.workers(count, 0) as workers, _snapshot(trial, held=is_held):
+        with lane.trial(OBSERVED) as trial, trial.workers(count, 0) as workers, _snapshot(trial, held=is_held):
             trial.drain(workers, no_progress, lambda: count - trial.number("SELECT count(*) FROM dhara_worker"))
-            age(trial, scale.count(earlier), self._PER_SECOND, lambda share: on_progress(share / 2), is_held=is_held)
+            if load == _BURST:
+                with steady_load(trial, workers) as processes:
+                    self._feed(trial, processes, scale.count(earlier), first)
+                    return measure_window(trial, processes, scale.seconds(self._AFTER_BURST_SECONDS), second)
+            age(trial, scale.count(earlier), PER_SECOND, first, is_held=is_held)
             lane.server.checkpoint()
-            return self._pace(trial, workers, scale, lambda share: on_progress(0.5 + share / 2))
+            with steady_load(trial, workers) as processes:
+                watch(processes, scale.seconds(self._WARM_UP_SECONDS))
+                return measure_window(trial, processes, scale.seconds(self._SECONDS), second)
 
     def _churn(self, trial: Trial, scale: Scale, on_progress: OnProgress) -> Outcome:
-        count = scale.count(self._TASKS)
-        done = Done(trial.query)
-        with trial.workers(1, self._SLOTS) as workers, trial.start("feed", count, self._BACKLOG) as feeder:
-            samples = trial.drain(workers, on_progress, lambda: count - done.count())
-            feeder.finish(self._TIMEOUT_SECONDS)
+        with trial.workers(1, self._SLOTS) as workers:
+            samples = self._feed(trial, workers, scale.count(self._TASKS), on_progress)
         figures = {"rate": rate(samples, 0.05, 1.0), "last": rate(samples, 0.8, 1.0)}
         return Outcome(figures | _claims_and_waits(trial), {"churn": _per_second(trial)})
 
-    def _pace(self, trial: Trial, workers: Sequence[Process], scale: Scale, on_progress: OnProgress) -> Outcome:
-        seconds = max(scale.seconds(self._SECONDS), self._SCRAPE_SECONDS)
-        with (
-            trial.start("pace", self._TIMEOUT_SECONDS, self._PER_SECOND) as feeder,
-            trial.start("scrape", self._SCRAPE_SECONDS) as scraper,
-        ):
-            processes = [*workers, feeder, scraper]
-            _watch(processes, scale.seconds(self._WARM_UP_SECONDS), no_progress)
-            before, began = trial.usage(), time.time()
-            _watch(processes, seconds, on_progress)
-            used, ended = usage.between(before, trial.usage()), time.time()
-        trial.drain(workers, no_progress)
-        waits = trial.query(f"{_WAITS} WHERE enqueued_at BETWEEN to_timestamp({began}) AND to_timestamp({ended})")
-        figures = {
-            "server": sum(each.ms for each in used) / 1000 / (ended - began) * 100,
-            "p99": percentile((wait for (wait,) in waits), 99),
-            "unread": trial.number(f"SELECT count(*) FROM bench_timed WHERE seconds BETWEEN {began} AND {ended}"),
-        }
-        costliest = [[each.name, each.calls, each.ms / each.calls, each.buffers / each.calls] for each in used[:10]]
-        return Outcome(figures, {"statements": costliest})
+    def _feed(
+        self, trial: Trial, processes: Sequence[Process], count: int, on_progress: OnProgress
+    ) -> list[tuple[float, float]]:
+        done = Done(trial.query)
+        with trial.start("feed", count, self._BACKLOG) as feeder:
+            samples = trial.drain(processes, on_progress, lambda: max(count - done.count(), 0))
+            feeder.finish(self._TIMEOUT_SECONDS)
+        return samples
 
 
 _CAPPED, _ORDERED = "Limit(5, per)", "fifo"
@@ -195,16 +189,6 @@ def _snapshot(trial: Trial, *, held: bool) -> Iterator[None]:
         session.execute("SELECT count(*) FROM dhara_task")  # fails unless the snapshot was held to the end
 
 
-def _watch(processes: Sequence[Process], seconds: float, on_progress: OnProgress) -> None:
-    """Let this time pass, and check that the processes keep running."""
-    began = time.monotonic()
-    while (passed := time.monotonic() - began) < seconds:
-        on_progress(passed / seconds)
-        wait_until(began + min(passed + 1, seconds))
-        for process in processes:
-            process.check()
-
-
 def _per_second(trial: Trial) -> list[list[float]]:
     """Tasks that ended in each second, from the first one on."""
     rows: list[tuple[Any, ...]] = trial.query("""
@@ -219,7 +203,7 @@ def _per_second(trial: Trial) -> list[list[float]]:
 
 def _claims_and_waits(trial: Trial) -> dict[str, float]:
     waits = trial.query(f"""
-        {_WAITS}
+        {WAITS}
         WHERE enqueued_at > (SELECT max(enqueued_at) - (max(enqueued_at) - min(enqueued_at)) / 5 FROM dhara_task)
     """)
     return {"claim": trial.mean_ms("%FOR UPDATE SKIP LOCKED%"), "wait": percentile((w for (w,) in waits), 99)}

@@ -113,10 +113,16 @@ class ClaimView(NamedTuple):
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
             scanned from their beginning.
         places: the first pending task of each known lane in the last scan, as JSON.
+        is_crowded: there are many idle lanes, so only those with a task in the next `NEAR_SECONDS` are looked for.
+        finds_lanes: if False, only the lanes in `places` are scanned.
+        skipped: paths of functions whose due tasks the new positions may pass.
     """
 
     since: str = "-infinity"
     places: str = "[]"
+    is_crowded: bool = False
+    finds_lanes: bool = True
+    skipped: Sequence[str] = ()
 
     @property
     def is_whole(self) -> bool:
@@ -242,6 +248,9 @@ def _build_parameters(
         "max_lost": None,
         "since": view.since,
         "places": view.places,
+        "horizon": NEAR_SECONDS if view.is_crowded else None,
+        "finds_lanes": view.finds_lanes,
+        "skipped": array(view.skipped),
     }
 
 
@@ -255,7 +264,7 @@ def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None)
     summary = json.loads(summary_json)
     if notes:
         notes.has_lower, notes.has_links = summary["has_lower"], bool(summary["has_links"])
-    view = FULL_SCAN if places is None else ClaimView(since, places)
+    view = FULL_SCAN if places is None else ClaimView(since, places, summary["is_crowded"])
     return ClaimResult(
         claims, [_parse_command(*command) for command in summary["commands"] or ()], summary["due_in"], view
     )
@@ -291,6 +300,10 @@ LATE_SECONDS = 0.25
 #: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
 #: `MAX_LANES` lanes, the view drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
+#: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view is
+#: crowded. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
+#: tasks, which would take longer to pass than to look up.
+NEAR_SECONDS, MAX_IDLE_LANES, LONG_LANE = 10.0, 50, 200
 
 #: Chooses and locks the tasks:
 #:
@@ -325,6 +338,7 @@ first_pending AS MATERIALIZED (
               SELECT run_at, id FROM dhara_task
               WHERE {in_ready_index} AND queue = place.queue AND priority = place.priority
                     AND (run_at, id) >= (place.run_at, place.id)
+                    AND coalesce(function <> ALL (%(skipped)s::text[]) OR run_at > statement_timestamp(), true)
               ORDER BY run_at, id LIMIT 1) AS first ON true) AS lane
     WHERE %(limit)s > 0
 ),
@@ -382,13 +396,26 @@ _TIMES_UNLESS_DERIVABLE = (
     "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
 )
 _CLAIMED = """claimed AS ({start_of_run}),
-latest AS (SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start),
+latest AS (
+    SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start,
+           %(horizon)s::float8 IS NOT NULL OR count(*) > {max_idle_lanes} AS is_crowded
+    FROM first_pending WHERE run_at > statement_timestamp() + interval '{near_seconds} s'
+),
 next_place AS (
     SELECT queue, priority, least(run_at, start) AS run_at,
            CASE WHEN run_at < start THEN id ELSE '00000000-0000-0000-0000-000000000000' END AS id,
-           CASE WHEN run_at IS NULL THEN seen_at ELSE statement_timestamp() END AS seen_at
-    FROM first_pending, latest
-    WHERE run_at IS NOT NULL OR seen_at > statement_timestamp() - make_interval(secs => {empty_seconds})
+           used.at AS seen_at
+    FROM first_pending AS lane, latest, LATERAL (SELECT CASE
+        WHEN run_at IS NULL THEN least(seen_at, statement_timestamp())
+        WHEN NOT is_crowded THEN statement_timestamp()
+        WHEN %(horizon)s::float8 IS NULL AND EXISTS (
+            SELECT FROM dhara_task WHERE {in_ready_index} AND queue = lane.queue AND priority = lane.priority
+                                         AND run_at >= lane.run_at
+            ORDER BY run_at OFFSET {long_lane}) THEN 'infinity'
+        WHEN run_at <= statement_timestamp() + interval '{near_seconds} s' THEN greatest(seen_at, statement_timestamp())
+        ELSE seen_at END AS at OFFSET 0) AS used
+    WHERE used.at > statement_timestamp()
+                    - make_interval(secs => CASE WHEN is_crowded THEN {near_seconds} ELSE {empty_seconds} END)
 )
 SELECT NULL::text, NULL::text, NULL::text, NULL::timestamptz, claimed.* FROM claimed
 UNION ALL
@@ -399,8 +426,9 @@ SELECT jsonb_build_object(
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
     'flush', {flush},
     'has_links', (SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1),
-    'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
-               WHERE is_open AND run_at > statement_timestamp()))::text,
+    'is_crowded', (SELECT is_crowded FROM latest),
+    'due_in', (SELECT least(date_part('epoch', min(run_at) - statement_timestamp()), %(horizon)s::float8)
+               FROM first_pending WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),
     (SELECT CASE WHEN count(*) <= {max_lanes} THEN coalesce(jsonb_agg(to_jsonb(next_place)), '[]')::text END
      FROM next_place),
@@ -452,6 +480,9 @@ def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: b
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         max_lanes=MAX_LANES,
+        near_seconds=NEAR_SECONDS,
+        max_idle_lanes=MAX_IDLE_LANES,
+        long_lane=LONG_LANE,
         start_of_run=start_run_sql(with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **MUST_NOT_START),
         nulls=NO_CLAIM,
     )

@@ -4,6 +4,10 @@ from django_dhara.models import WAITING
 
 #: The WHERE clause of the partial index `dhara_task_ready`.
 IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
+#: The tasks by which a lane is found. The index itself checks these conditions, and so passes a few hundred other tasks
+#: in the time of one step from lane to lane.
+_IN_VIEW = """run_at >= %(since)s::timestamptz
+    AND run_at <= coalesce(statement_timestamp() + make_interval(secs => %(horizon)s::float8), 'infinity')"""
 
 #: Finds the (queue, priority) pairs that have pending tasks, called lanes.
 #:
@@ -20,13 +24,13 @@ NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
           UNION ALL SELECT unnest(%(queues)s::text[]), (-101)::smallint) AS edge
 ),
 lane(queue, priority, run_at, id, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap WHERE %(finds_lanes)s
     UNION ALL
     SELECT lane.queue, next.priority, next.run_at, next.id, lane.until
     FROM lane CROSS JOIN LATERAL (
         SELECT priority, run_at, id FROM dhara_task
         WHERE {IN_READY_INDEX} AND queue = lane.queue AND priority > lane.priority AND priority < lane.until
-              AND run_at >= %(since)s::timestamptz
+              AND {_IN_VIEW}
         ORDER BY priority, run_at, id LIMIT 1) AS next
 )"""
 ALL_QUEUE_LANES = f"""gap AS MATERIALIZED (
@@ -35,28 +39,28 @@ ALL_QUEUE_LANES = f"""gap AS MATERIALIZED (
     WINDOW edges AS (ORDER BY queue, priority)
 ),
 lane(queue, priority, run_at, id, until_queue, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap WHERE %(finds_lanes)s
     UNION ALL
     SELECT next.queue, next.priority, next.run_at, next.id, lane.until_queue, lane.until
     FROM lane CROSS JOIN LATERAL (
         (SELECT queue, priority, run_at, id FROM dhara_task
          WHERE {IN_READY_INDEX} AND queue = lane.queue AND priority > lane.priority
                AND priority < CASE WHEN lane.queue = lane.until_queue THEN lane.until ELSE 101::smallint END
-               AND run_at >= %(since)s::timestamptz
+               AND {_IN_VIEW}
          ORDER BY priority, run_at, id LIMIT 1)
         UNION ALL
         (SELECT queue, priority, run_at, id FROM dhara_task
          WHERE {IN_READY_INDEX} AND queue > lane.queue AND queue < lane.until_queue
-               AND run_at >= %(since)s::timestamptz
+               AND {_IN_VIEW}
          ORDER BY queue, priority, run_at, id LIMIT 1)
         UNION ALL
         (SELECT queue, priority, run_at, id FROM dhara_task
          WHERE lane.queue < lane.until_queue AND {IN_READY_INDEX} AND queue = lane.until_queue
-               AND priority < lane.until AND run_at >= %(since)s::timestamptz
+               AND priority < lane.until AND {_IN_VIEW}
          ORDER BY priority, run_at, id LIMIT 1)
         UNION ALL  -- the last gap has no end
         (SELECT queue, priority, run_at, id FROM dhara_task
-         WHERE lane.until IS NULL AND {IN_READY_INDEX} AND queue > lane.queue AND run_at >= %(since)s::timestamptz
+         WHERE lane.until IS NULL AND {IN_READY_INDEX} AND queue > lane.queue AND {_IN_VIEW}
          ORDER BY queue, priority, run_at, id LIMIT 1)
         LIMIT 1) AS next
 )"""

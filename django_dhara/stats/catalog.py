@@ -144,6 +144,10 @@ BEHIND = ProblemType(
     needs=("waiting", "workers"), remedy=gettext_lazy("Add workers, or look for slow functions on the queue's page."),
     describe_end=endings.describe_queue, describe_more=_more_queues, hidden_by=("no_workers",),
 )  # fmt: skip
+FUNCTION_MISSING = replace(
+    BEHIND, id="function_missing", continues="behind",
+    remedy=gettext_lazy("Deploy the function, add its old path to @task(aliases=[...]), or cancel its tasks."),
+)  # fmt: skip
 UNSERVED = ProblemType(
     "unserved", CRITICAL, _WORKERS, needs=("waiting", "workers"), remedy=_CHECK_QUEUES,
     describe_end=endings.describe_queue, describe_more=_more_queues, continues="behind", hidden_by=("no_workers",),
@@ -210,7 +214,11 @@ def _describe_resumed(ended: endings.Ended) -> str:
 
 
 _HELD = ("waiting", "limits")
-HELD_UNSERVED = ProblemType(
+HELD_FUNCTION_MISSING = replace(
+    BEHIND, id="function_missing", continues="behind",
+    remedy=gettext_lazy("Deploy the function, add its old path to @task(aliases=[...]), or cancel its tasks."),
+)  # fmt: skip
+UNSERVED = ProblemType(
     "held_unserved", CRITICAL, _WORKERS, needs=(*_HELD, "workers"), remedy=_CHECK_QUEUES,
     describe_end=endings.describe_queue, describe_more=_more_held,
 )  # fmt: skip

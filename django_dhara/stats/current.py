@@ -174,6 +174,8 @@ class QueueBacklog(NamedTuple):
     #: The suspects that are due, which `ready` omits, and when the first one became due.
     suspects: int = 0
     suspects_since: datetime | None = None
+    #: The function of the oldest ready task.
+    oldest_function: str | None = None
 
     def with_suspects(self) -> QueueBacklog:
         """Count the suspects as ready, as they are for a queue that no worker serves."""
@@ -215,7 +217,8 @@ first AS (
 ),
 lane_counts AS (
     SELECT lane.backend, lane.queue, CASE WHEN ready.number > 0 THEN lane.run_at END AS ready_since,
-           ready.number AS ready, later.*
+           ready.number AS ready, later.*,
+           CASE WHEN ready.number > 0 THEN (SELECT function FROM dhara_task WHERE id = lane.id) END AS function
     FROM first AS lane
     CROSS JOIN LATERAL (
         SELECT count(*) AS number FROM (
@@ -235,12 +238,13 @@ lane_counts AS (
 waiting AS (
     SELECT backend, queue AS name, sum(ready) AS ready, sum(scheduled) AS scheduled, sum(retries) AS retries,
            max(greatest(ready, scheduled)) >= {DEPTH_LIMIT} AS is_capped, min(ready_since) AS ready_since,
-           min(next_retry) AS next_retry, sum(asleep)::int AS asleep
+           min(next_retry) AS next_retry, sum(asleep)::int AS asleep,
+           (array_agg(function ORDER BY ready_since))[1] AS function
     FROM lane_counts GROUP BY backend, queue
 ),
 paused AS ({PAUSED_QUEUES})
 SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
-       ready_since, next_retry, paused_at, coalesce(asleep, 0)
+       ready_since, next_retry, paused_at, coalesce(asleep, 0), function
 FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
 """
 
@@ -260,7 +264,10 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
         held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
         later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
-    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9]) for row in rows}
+    queues = {
+        row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9], oldest_function=row[10])
+        for row in rows
+    }
     for backend_alias, queue, awaiting, in_line, in_line_due, is_capped in held_counts:
         backlog = queues.get((backend_alias, queue), QueueBacklog(backend_alias, queue))
         queues[backend_alias, queue] = backlog._replace(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from fnmatch import fnmatchcase
+from functools import partial
 from typing import TypeVar
 
 from django_dhara.database import origin, sql
@@ -18,6 +20,7 @@ from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
 from django_dhara.stats.problems import Facts
 from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
 from django_dhara.stats.warned import count_recently_warned
+from django_dhara.tasks import registry
 
 _Section = TypeVar("_Section")
 
@@ -104,7 +107,9 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     failed_runs = load_section(data.slow, "errors", lambda: _read_failed_runs(alias, backend, facts))
     lasting = load_section(data.slow, "lasting", lambda: _read_lasting_failures(alias, backend))
     is_copy = load_section(data.slow, "origin", lambda: _is_copy(alias))
-    data.facts = replace(facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy)
+    data.facts = replace(
+        facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy, is_missing=partial(_is_missing, alias)
+    )
     data.attention = problems.find_attention_items(data.facts)
     return data
 
@@ -112,6 +117,13 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
 def _is_copy(alias: str) -> bool:
     with sql.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
         return origin.is_copy(execute)
+
+
+def _is_missing(alias: str, backend: str, function: str) -> bool:
+    """The backends and functions of other codebases do not count."""
+    options = current.options_of(alias, backend).get(backend)
+    is_foreign = not options or any(fnmatchcase(function, pattern) for pattern in options.unchecked_functions)
+    return not is_foreign and registry.try_resolve(function) is None
 
 
 def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:

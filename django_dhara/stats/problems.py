@@ -61,6 +61,8 @@ class Facts:
     failed_runs: Mapping[str, Sequence[failures.FailedRuns]] | None = None
     lasting: Sequence[failures.LastingFailures] | None = None
     is_copy: bool | None = None
+    #: Tells whether this code lacks a function of a backend.
+    is_missing: Callable[[str, str], bool] = lambda backend, function: False
 
 
 def find_attention_items(facts: Facts) -> list[AttentionItem]:
@@ -189,12 +191,16 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
             "trend": _describe_trend(queue.queue, facts, wait_seconds),
         }
         search = ready_search(facts.status_counts)
-        return _with_cause(catalog.BEHIND.item(message, queue.ready_since, search=search, **fields), facts)
+        return _with_cause(catalog.BEHIND.item(message, queue.ready_since, search=search, **fields), queue, facts)
     return None
 
 
-def _with_cause(behind: AttentionItem, facts: Facts) -> AttentionItem:
-    """More workers would not help a queue whose runs mostly fail, or are busy with an outage and its backlog."""
+def _with_cause(behind: AttentionItem, backlog: QueueBacklog, facts: Facts) -> AttentionItem:
+    """More workers would not help a queue that lacks a function, or whose runs mostly fail or go to an outage."""
+    if backlog.oldest_function and facts.is_missing(backlog.backend, backlog.oldest_function):
+        addition = _("Its oldest task needs %s, which does not exist in this code.")
+        addition %= isolate_name(backlog.oldest_function)
+        return replace(behind, kind=catalog.FUNCTION_MISSING.id, sentence=f"{behind.sentence} {addition}")
     pairs = facts.recent_history.pairs.items() if facts.recent_history else ()
     tallies = {function: tally for (queue, function), tally in pairs if queue == behind.queue}
     down = sorted(

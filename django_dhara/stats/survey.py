@@ -30,24 +30,27 @@ _SCAN_ID = UUID(int=0)
 #: lane. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every
 #: step. This is raw SQL because the ORM has no WITH RECURSIVE.
 LANES_CTE = f"""lane AS (
-    (SELECT backend, queue, priority, run_at FROM dhara_task
+    (SELECT backend, queue, priority, run_at, id FROM dhara_task
      WHERE {WAITING} AND (%(backend)s::text IS NULL OR backend = %(backend)s)
      ORDER BY backend, queue, priority, run_at LIMIT 1)
     UNION ALL
     SELECT following.* FROM lane CROSS JOIN LATERAL (
-        SELECT backend, queue, priority, run_at FROM dhara_task
+        SELECT backend, queue, priority, run_at, id FROM dhara_task
         WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
           AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
         ORDER BY backend, queue, priority, run_at LIMIT 1) AS following
 )"""
+#: The latest position that anyone has reported for each lane, unless an earlier first task is still waiting.
 _POSITIONS = """(
-    SELECT backend, queue, priority, min(run_at) AS run_at
-    FROM jsonb_to_recordset(%(lanes)s::jsonb) AS lane(backend text, queue text, priority int2, run_at timestamptz)
+    SELECT backend, queue, priority,
+           least(max(run_at), min((SELECT run_at FROM dhara_task WHERE id = lane.id AND state = 'PENDING'))) AS run_at
+    FROM jsonb_to_recordset(%(lanes)s::jsonb)
+         AS lane(backend text, queue text, priority int2, run_at timestamptz, id uuid)
     GROUP BY backend, queue, priority) AS known"""
 #: Like `LANES_CTE`, but it reads only the lanes of a survey, each from its position.
 SURVEYED_LANES_CTE = f"""lane AS (
     SELECT first.* FROM {_POSITIONS} CROSS JOIN LATERAL (
-        SELECT backend, queue, priority, run_at FROM dhara_task
+        SELECT backend, queue, priority, run_at, id FROM dhara_task
         WHERE {WAITING} AND (backend, queue, priority) = (known.backend, known.queue, known.priority)
           AND run_at >= known.run_at
         ORDER BY backend, queue, priority, run_at LIMIT 1) AS first
@@ -102,10 +105,11 @@ def pause_after(seconds: float) -> float:
 _SCAN = f"""/* dhara:survey */
 WITH RECURSIVE {LANES_CTE},
 position AS (
-    SELECT backend, queue, priority, least(min(run_at), statement_timestamp() - interval '{LATE_SECONDS} s') AS run_at
+    SELECT backend, queue, priority, least(min(run_at), statement_timestamp() - interval '{LATE_SECONDS} s') AS run_at,
+           min(id::text) AS id
     FROM ((SELECT * FROM lane LIMIT {KNOWN_LANES})
-          UNION ALL SELECT backend, queue, priority, NULL FROM {_POSITIONS}
-          UNION ALL (SELECT backend, queue, priority, NULL FROM dhara_task
+          UNION ALL SELECT backend, queue, priority, NULL, NULL FROM {_POSITIONS}
+          UNION ALL (SELECT backend, queue, priority, NULL, NULL FROM dhara_task
                      WHERE state = 'COMPLETED' AND finished_at IS NOT NULL
                      ORDER BY finished_at DESC LIMIT 1000)) AS found
     GROUP BY backend, queue, priority ORDER BY 4 LIMIT {KNOWN_LANES}

@@ -342,7 +342,7 @@ def test_the_site_with_large_imports_runs_on_dhara_and_celery_and_only_dhara_is_
 
 def test_long_parts_are_measured_only_once():
     given = arguments.parse(["W8", "--peers", "none"])
-    assert [len(list(steps(WORKLOADS["W8"], given.contenders, Scale(), n))) for n in range(2)] == [6, 2]
+    assert [len(list(steps(WORKLOADS["W8"], given.contenders, Scale(), n))) for n in range(2)] == [8, 2]
 
 
 # ---------------------------------------------------------------------------------------------------------- output

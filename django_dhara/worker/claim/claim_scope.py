@@ -11,7 +11,11 @@ milliseconds, and grows to a second when dead entries make a scan take a hundred
 
 That would cost the server a tenth of a core for each worker. So while the worker knows of an old snapshot, a full scan
 usually goes back only to a recent time. *Whole* scans, which read the index from its beginning, become rare, unless
-they find tasks that the others have missed.
+they find tasks that the others have missed. The tasks of functions that the worker lacks are passed in the same way as
+dead entries.
+
+If many lanes have nothing to do, the view is *crowded*, and has no positions in them. Only full scans then look for
+further lanes with due tasks. Now and then, a claim reads every lane again, to count the idle ones and find long ones.
 
 When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
 scan past all of their waiting tasks. If it finds nothing, the next such claim is also delayed in proportion to its
@@ -21,12 +25,15 @@ cost.
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Iterable
+from datetime import datetime
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
 from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, QueueSelection
+from django_dhara.lifecycle.claim import FULL_SCAN
 from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
@@ -38,36 +45,47 @@ PAUSE_RATIO = 10.0
 #: The maximum pause between scans. Without this cap, a worker that was frozen during a claim would pause for a very
 #: long time afterward.
 MAX_PAUSE_SECONDS = 10.0
-#: Under an old snapshot, each whole scan that finds no missed task multiplies the pauses by this factor.
+#: While whole scans may become rare, each one that finds no missed task multiplies the pauses by this factor.
 BACKOFF = 4
 #: The largest multiplier, and the longest pause between two whole scans.
 MAX_BACKOFF, MAX_BACKOFF_SECONDS = 64, 300.0
+#: The shortest full scans find the tasks that have committed up to this many seconds late.
+RECENT_SECONDS = 2.0
+#: In a crowded view, the pause between full scans is this many times as long, but not above the maximum.
+CROWDED_FACTOR, MAX_CROWDED_SECONDS = 10, 0.25
 
 
-class _WholeScans:
-    """Decides how far back a full scan goes: to the beginning, or to the time of the last but one whole scan."""
+class _FullScans:
+    """Decides how far back a full scan goes: to the beginning, to the last but one whole scan, or a few seconds."""
 
     def __init__(self) -> None:
-        #: The earliest time for the next whole scan.
-        self.due_at = 0.0
-        #: When the last two whole scans ended, and the `since` of their views.
-        self._last_but_one = self._last = (-inf, ClaimView().since)
-        self._backoff, self._pause = 1, 0.0
+        #: The earliest times for the next whole scan, and for the next one that goes back to an earlier whole scan.
+        self.whole_at = self._deep_at = 0.0
+        #: When two earlier scans ended, and the `since` of their views: the last whole scans, and two recent ones.
+        self._wholes, self._recent = (deque([(-inf, FULL_SCAN.since)] * 2, maxlen=2) for _ in range(2))
+        self._backoff, self._pause, self._is_deep = 1, 0.0, False
 
     def next_since(self, now: float) -> str:
-        return ClaimView().since if now >= self.due_at else self._last_but_one[1]
+        self._is_deep = self._deep_at <= now < self.whole_at
+        if now >= self.whole_at:
+            return FULL_SCAN.since
+        return (self._wholes if self._is_deep else self._recent)[0][1]
 
-    def record(self, result: ClaimResult, pause: float, now: float, *, may_back_off: bool) -> None:
-        covered = now - self._last_but_one[0]
-        backs_off = may_back_off and all(
-            (claim.attempted_at - claim.run_at).total_seconds() < covered for claim in result.claims
-        )
+    def covers(self, claim: Claim, now: float) -> bool:
+        """Return whether it takes no whole scan to find a task of this age."""
+        return (claim.attempted_at - claim.run_at).total_seconds() < now - self._wholes[0][0]
+
+    def record_whole(self, since: str, pause: float, now: float, *, backs_off: bool) -> None:
         self._backoff, self._pause = min(self._backoff * BACKOFF, MAX_BACKOFF) if backs_off else 1, pause
-        self.due_at = now + min(pause * self._backoff, MAX_BACKOFF_SECONDS) if backs_off else 0.0
-        self._last_but_one, self._last = self._last, (now, result.view.since)
+        self.whole_at = now + min(pause * self._backoff, MAX_BACKOFF_SECONDS) if backs_off else 0.0
+        self._wholes.append((now, since))
 
-    def stretch(self, pause: float) -> float:
-        """Return the pause after a shorter full scan. A late task waits no longer than it would for a whole scan."""
+    def record(self, since: str, pause: float, now: float) -> float:
+        """Record any full scan, and return the pause after it, which is no longer than that of a whole scan."""
+        if self._is_deep:
+            self._deep_at = now + min(pause * self._backoff, MAX_BACKOFF_SECONDS)
+        if now >= self._recent[1][0] + RECENT_SECONDS:
+            self._recent.append((now, since))
         return max(pause, min(pause * self._backoff, self._pause))
 
 
@@ -81,12 +99,18 @@ class ClaimScope:
 
     def reset(self) -> None:
         """Discard the saved positions and pauses, so that the next claim is a full scan."""
-        self._view, self._claimed_at = ClaimView(), 0.0
+        self._view, self._claimed_at = FULL_SCAN, 0.0
         #: The earliest times for the next full scan, and for the next claim that excludes functions.
         self.full_scan_at = self.exclusions_paused_until = 0.0
         #: Whether the last claim was a full scan, and whether it was a whole one.
         self._was_full_scan = self._was_whole = False
-        self._whole_scans = _WholeScans()
+        self._full_scans = _FullScans()
+        #: Whether the view of the last claim was crowded, and when to read every lane again.
+        self._was_crowded, self._recount_at = False, 0.0
+        #: Whether the positions may have passed tasks of unknown functions.
+        self._has_skipped = False
+        #: The `run_at` of the first task that the last claim returned.
+        self._last_run_at: datetime | None = None
         #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a partial scan,
         #: this is the time of the next full scan. After a whole scan it is infinity, so the worker waits for a
         #: notification or the next poll.
@@ -104,14 +128,15 @@ class ClaimScope:
             for lane in json.loads(lanes)
             if lane["backend"] == wanted.backend and (not wanted.queues or lane["queue"] in wanted.queues)
         )
-        return [place | {"backend": wanted.backend} for place in json.loads(self._view.places)]
+        places = [] if self._has_skipped else json.loads(self._view.places)
+        return [place | {"backend": wanted.backend} for place in places]
 
     def expect_new_tasks(self) -> None:
         self.exhausted_kinds = frozenset()
 
     def end_backoff(self) -> None:
         """Make the next full scan a whole one."""
-        self._whole_scans.due_at = 0.0
+        self._full_scans.whole_at = 0.0
 
     def next_view(self, demand: Demand | None = None) -> ClaimView:
         """Return the part of the index that the next claim should scan.
@@ -119,20 +144,24 @@ class ClaimScope:
         If a claim that excludes functions finds nothing, it is repeated until it has made a full scan. So its second
         try is always a full scan. Otherwise, the more frequent claims for all functions could take every full scan.
         """
-        self._claimed_at = monotonic()
-        if not self.has_old_snapshot:
+        self._claimed_at, view = monotonic(), self._view
+        if demand and demand.unknown:
+            view = view._replace(skipped=demand.unknown)
+        elif not self.has_old_snapshot:
             self.end_backoff()
         is_second_try = bool(demand and self._get_retried_kinds(demand))
-        self._was_full_scan = self._view.is_whole or self._claimed_at >= self.full_scan_at or is_second_try
-        view = self._view
+        self._was_full_scan = view.is_whole or self._claimed_at >= self.full_scan_at or is_second_try
         if self._was_full_scan and not view.is_whole:
-            view = view._replace(since=self._whole_scans.next_since(self._claimed_at))
-        self._was_whole = view.is_whole
+            view = view._replace(since=self._full_scans.next_since(self._claimed_at))
+        if view.is_crowded:
+            is_recount = self._claimed_at >= self._recount_at
+            view = view._replace(is_crowded=not is_recount, finds_lanes=is_recount or self._was_full_scan)
+        self._was_whole, self._was_crowded = view.is_whole, view.is_crowded
         return view
 
     def _get_retried_kinds(self, demand: Demand) -> set[str]:
         """Return the kinds of tasks that a claim which excludes functions looks for a second time."""
-        kinds = demand.kinds if demand.limit and demand.left_out else ()
+        kinds = demand.kinds if demand.limit and demand.lacks_capacity else ()
         return {kind for kind in kinds if self._empty_until.get(kind, inf) <= self._claimed_at}
 
     def record_claim(self, demand: Demand, result: ClaimResult, *, has_left_some: bool = False) -> None:
@@ -145,27 +174,41 @@ class ClaimScope:
         self._view = result.view
         now = monotonic()
         pause = min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
-        if self._was_whole:
-            self._whole_scans.record(result, pause, now, may_back_off=self.has_old_snapshot)
-        if self._was_full_scan:  # if it was early, the rest of the previous pause is added
-            stretched = self._whole_scans.stretch(pause)
-            self.full_scan_at = min(max(now, self.full_scan_at) + stretched, now + MAX_PAUSE_SECONDS)
+        if result.view.is_crowded and not self._was_crowded:  # it has read every lane, which the next scans will not
+            self._recount_at, pause = now + min(pause * MAX_BACKOFF, MAX_BACKOFF_SECONDS), 0.0
+        if self._was_full_scan:
+            self._record_full_scan(result, pause, now, may_back_off=self.has_old_snapshot or bool(demand.unknown))
+        self._has_skipped = bool(demand.unknown) or (self._has_skipped and not self._was_whole)
+        self._last_run_at = result.claims[0].run_at if result.claims else None
         for kind in _get_claimed_kinds(result.claims) | self._get_retried_kinds(demand):
             self._empty_until.pop(kind, None)
         self.exhausted_kinds = frozenset()
         if has_left_some:
             self._empty_until.clear()
         elif not result.claims:
-            retry_at = max(self.full_scan_at, self._whole_scans.due_at if self._was_full_scan else 0.0)
+            retry_at = max(self.full_scan_at, self._full_scans.whole_at if self._was_full_scan else 0.0)
             self._empty_until |= dict.fromkeys(demand.kinds, inf if self._was_whole else retry_at)
             if self._was_whole:
                 self.exhausted_kinds = demand.kinds
-            if demand.left_out:
+            if demand.lacks_capacity:
                 self.exclusions_paused_until = now + pause
+
+    def _record_full_scan(self, result: ClaimResult, pause: float, now: float, *, may_back_off: bool) -> None:
+        scans, last_run_at = self._full_scans, self._last_run_at
+        if self._was_whole:  # the tasks of a backlog are old too, but they follow those of the previous claim
+            backs_off = may_back_off and all(
+                scans.covers(claim, now) or (last_run_at and claim.run_at >= last_run_at) for claim in result.claims
+            )
+            scans.record_whole(result.view.since, pause, now, backs_off=backs_off)
+        stretched = scans.record(result.view.since, pause, now)
+        if self._was_crowded:
+            stretched = max(stretched, min(pause * CROWDED_FACTOR, MAX_CROWDED_SECONDS))
+        # If the scan was early, the rest of the previous pause is added.
+        self.full_scan_at = min(max(now, self.full_scan_at) + stretched, now + MAX_PAUSE_SECONDS)
 
     def must_wait(self, demand: Demand) -> bool:
         """Return whether to delay a claim that excludes functions, because the previous one found nothing."""
-        return bool(demand.left_out) and monotonic() < self.exclusions_paused_until
+        return demand.lacks_capacity and monotonic() < self.exclusions_paused_until
 
     def may_find_tasks(self, demand: Demand) -> bool:
         """Return whether a claim for `demand` might find a task, judging by earlier claims."""

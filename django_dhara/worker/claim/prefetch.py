@@ -5,7 +5,7 @@ Nothing is prefetched while functions are slow, and many tasks are prefetched wh
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from time import monotonic
 from typing import NamedTuple
 
@@ -53,6 +53,13 @@ class Demand(NamedTuple):
     suspicion: int = REPEATED
     #: The functions whose suspects are accepted even so, if they may share a child process.
     sharing: Collection[str] = ()
+    #: The paths in `left_out` that this process cannot import.
+    unknown: Sequence[str] = ()
+
+    @property
+    def lacks_capacity(self) -> bool:
+        """Whether functions are excluded that this process has."""
+        return len(self.left_out) > len(self.unknown)
 
 
 class Load(NamedTuple):
