@@ -148,7 +148,11 @@ def _attention_lines(overview: Overview) -> list[Line]:
     alerts = [Line(_("Skipped because loading took too long: %s") % ", ".join(overview.slow), "error")]
     alerts = alerts if overview.slow else []
     for item in overview.attention:
-        age_suffix = f" ({_format_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
+        age_suffix = (
+            f" ({_format_age(overview, item.since)})"
+            if item.since and item.kind not in ("behind", "function_missing")
+            else ""
+        )
         kind = "error" if item.level == CRITICAL else ""
         alerts.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{age_suffix}", kind))
     return alerts or [Line(_("Nothing needs attention."))]

@@ -214,11 +214,7 @@ def _describe_resumed(ended: endings.Ended) -> str:
 
 
 _HELD = ("waiting", "limits")
-HELD_FUNCTION_MISSING = replace(
-    BEHIND, id="function_missing", continues="behind",
-    remedy=gettext_lazy("Deploy the function, add its old path to @task(aliases=[...]), or cancel its tasks."),
-)  # fmt: skip
-UNSERVED = ProblemType(
+HELD_UNSERVED = ProblemType(
     "held_unserved", CRITICAL, _WORKERS, needs=(*_HELD, "workers"), remedy=_CHECK_QUEUES,
     describe_end=endings.describe_queue, describe_more=_more_held,
 )  # fmt: skip

@@ -48,7 +48,7 @@ def describe_queue(ended: Ended) -> str:
         return _("Queue %s was paused, so its tasks wait until it is resumed.") % ended.name
     if not any(worker.serves(*key) for worker in ended.overview.alive):
         return _("No task in queue %s needs a worker now, but no worker serves it.") % ended.name
-    if ended.kind != "unserved":
+    if ended.kind in ("behind", "function_missing"):
         return _("Queue %s is no longer behind.") % ended.name
     return _("A worker now serves queue %s.") % ended.name
 

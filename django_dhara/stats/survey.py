@@ -27,18 +27,23 @@ UNCOVERED_RATIO, MAX_UNCOVERED_SECONDS = 100, 60.0
 _SCAN_ID = UUID(int=0)
 
 #: A recursive CTE that selects the first waiting task of each lane. Like a claim, it needs only one index lookup per
-#: lane. The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every
-#: step. This is raw SQL because the ORM has no WITH RECURSIVE.
+#: lane. If there are hundreds, most have few tasks, so each further lookup reads fifty tasks and finds several lanes.
+#: The recursive part uses `backend <=`, because with `backend =` PostgreSQL would restart the index scan at every step.
+#: This is raw SQL because the ORM has no WITH RECURSIVE.
 LANES_CTE = f"""lane AS (
-    (SELECT backend, queue, priority, run_at, id FROM dhara_task
+    (SELECT backend, queue, priority, run_at, id, true AS is_last, 1 AS step FROM dhara_task
      WHERE {WAITING} AND (%(backend)s::text IS NULL OR backend = %(backend)s)
      ORDER BY backend, queue, priority, run_at LIMIT 1)
     UNION ALL
-    SELECT following.* FROM lane CROSS JOIN LATERAL (
-        SELECT backend, queue, priority, run_at, id FROM dhara_task
-        WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
-          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
-        ORDER BY backend, queue, priority, run_at LIMIT 1) AS following
+    SELECT following.*, lane.step + 1 FROM lane CROSS JOIN LATERAL (
+        SELECT *, lead(id) OVER (ORDER BY backend, queue, priority) IS NULL FROM (
+            SELECT DISTINCT ON (backend, queue, priority) * FROM (
+                SELECT backend, queue, priority, run_at, id FROM dhara_task
+                WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
+                  AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
+                ORDER BY backend, queue, priority, run_at LIMIT CASE WHEN lane.step < 200 THEN 1 ELSE 50 END) AS few
+            ORDER BY backend, queue, priority, run_at) AS first) AS following
+    WHERE lane.is_last
 )"""
 #: The latest position that anyone has reported for each lane, unless an earlier first task is still waiting.
 _POSITIONS = """(
@@ -107,7 +112,7 @@ WITH RECURSIVE {LANES_CTE},
 position AS (
     SELECT backend, queue, priority, least(min(run_at), statement_timestamp() - interval '{LATE_SECONDS} s') AS run_at,
            min(id::text) AS id
-    FROM ((SELECT * FROM lane LIMIT {KNOWN_LANES})
+    FROM ((SELECT backend, queue, priority, run_at, id FROM lane LIMIT {KNOWN_LANES})
           UNION ALL SELECT backend, queue, priority, NULL, NULL FROM {_POSITIONS}
           UNION ALL (SELECT backend, queue, priority, NULL, NULL FROM dhara_task
                      WHERE state = 'COMPLETED' AND finished_at IS NOT NULL

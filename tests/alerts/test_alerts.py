@@ -460,6 +460,7 @@ def test_a_retry_is_looked_for_beyond_the_window_of_a_search(monkeypatch, failur
 
 PROBLEMS = {
     "behind": lambda: (a_worker(), a_backlog()),
+    "function_missing": lambda: (a_worker(), a_task(function="shop.gone", run_at=ago(100))),
     "no_workers": a_backlog,
     "dead": lambda: a_task("DEAD"),
     "failing": lambda: a_minute(failed=9),
@@ -477,6 +478,7 @@ def pause():
     ("kind", "change", "words"),
     [
         ("behind", pause, "Queue default was paused"),
+        ("function_missing", lambda: Task.objects.all().delete(), "Queue default is no longer behind"),
         ("no_workers", a_worker, "A worker is running again."),
         ("no_workers", lambda: Task.objects.all().delete(), "there is still no worker"),
         ("dead", lambda: Task.objects.all().delete(), "has no dead letters left"),

@@ -201,7 +201,7 @@ def a_demand(*kinds, left_out=()):
 EVERYTHING = a_demand("plain", "async", "suspect")
 
 
-def a_haul(*functions, view=FULL_SCAN, age=timedelta.max):
+def a_haul(*functions, view=FULL_SCAN, age=timedelta(days=365)):
     """By default, the tasks are so old that only a whole scan would have found them."""
     times = {"attempted_at": age, "run_at": timedelta()}
     claims = [SimpleNamespace(function=function, is_suspect=False, **times) for function in functions]
@@ -298,13 +298,16 @@ class SlowIndex:
     def __init__(self, clock, seconds):
         self.clock, self.seconds, self.scope = clock, seconds, claim_scope.ClaimScope()
         self.scope.has_old_snapshot = True
+        self.burst_ends, self.has_backlog = -inf, False
 
     def claim(self, age=0.0):
         """Claim a task of this age, and return the time from which the claim has scanned."""
         self.clock[0] += 0.05
         view = self.scope.next_view(EVERYTHING)
-        self.clock[0] += self.seconds if view.is_whole else 0.005
+        self.clock[0] += self.seconds if view.is_whole or float(view.since) < self.burst_ends else 0.005
         found = a_haul("f", view=ClaimView(str(self.clock[0]), "[1]"), age=timedelta(seconds=age))
+        if age and view.is_whole and not self.has_backlog:
+            found.claims[0].run_at -= timedelta(seconds=1)
         self.scope.record_claim(EVERYTHING, found)
         return float(view.since)
 
@@ -318,6 +321,8 @@ def test_slow_scans_from_the_beginning_become_rare_unless_they_find_forgotten_ta
     index = SlowIndex(clock, seconds)
     assert 0.001 < index.share_of_whole_scans() < 0.003
     assert 0.06 < index.share_of_whole_scans(age=3600) < 0.1
+    index.has_backlog = True
+    assert index.share_of_whole_scans(age=3600) < 0.004
     index.scope.has_old_snapshot = False
     assert 0.06 < index.share_of_whole_scans() < 0.1
 
@@ -333,6 +338,15 @@ def test_a_late_task_waits_for_the_usual_pause_and_a_very_late_one_for_five_minu
     while index.claim() > committed_at - age:
         pass
     assert clock[0] - committed_at < (3.5 if age < 150 else 300)
+
+
+def test_scans_soon_stop_reading_the_dead_entries_of_a_burst(clock):
+    index = SlowIndex(clock, 0.2)
+    index.share_of_whole_scans()
+    index.burst_ends = clock[0] + 10
+    while clock[0] < index.burst_ends + 10:
+        index.claim()
+    assert sum(index.claim() < index.burst_ends for _ in range(500)) <= 1
 
 
 def test_whole_scans_become_rare_only_gradually(clock):

@@ -19,7 +19,9 @@ from django_dhara.maintenance import pruner
 from django_dhara.models import Command, HeartbeatTurn, Minute, Quarter, Queue, Task, Worker
 from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
 from django_dhara.stats import current as present
+from django_dhara.stats.survey import LANES_CTE
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
+from tests.support.plans import fill, run
 from tests.support.polling import TIMEOUT
 from tests.support.privileges import without_privileges
 from tests.support.rows import a_task, ago, ahead
@@ -429,6 +431,14 @@ def test_queues_with_waiting_tasks_are_found_without_reading_the_tasks(db):
     assert (lanes["Actual Rows"], lanes["Shared Hit Blocks"] < 500) == (51, True), lanes["Shared Hit Blocks"]
 
 
+@pytest.mark.parametrize("queues", [300, 900])
+def test_many_small_queues_are_found_in_few_steps(db, queues):
+    fill(queues * 2, queue=f"'queue ' || n % {queues}")
+    rows = run(f"WITH RECURSIVE {LANES_CTE % {'backend': 'NULL'}} SELECT queue, run_at, step FROM lane")
+    assert sorted(row[:2] for row in rows) == sorted(run("SELECT queue, min(run_at) FROM dhara_task GROUP BY queue"))
+    assert rows[-1][2] < 250
+
+
 def nodes(plan):
     yield plan
     for part in plan.get("Plans", ()):
@@ -489,6 +499,17 @@ def test_attention_items_depend_on_which_workers_serve_the_queue(db, worker, kin
     if worker is not None:
         a_worker(**worker)
     assert [item.kind for item in stats.overview("default", None, stats.RANGES["1h"]).attention] == kinds
+
+
+@pytest.mark.parametrize(
+    ("function", "unchecked", "kind"),
+    [("shop.gone", [], "function_missing"), ("shop.gone", ["shop.*"], "behind"), ("tests.app.tasks.add", [], "behind")],
+)
+def test_a_queue_that_is_behind_names_a_missing_function(db, settings, function, unchecked, kind):
+    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"UNCHECKED_FUNCTIONS": unchecked}}}
+    a_worker(), a_task(function=function, run_at=ago(90)), a_task(priority=5, run_at=ago(70))
+    [item] = stats.overview("default", None, stats.RANGES["1h"]).attention
+    assert (item.kind, function in item.sentence) == (kind, kind == "function_missing")
 
 
 def test_a_paused_queue_is_reported_as_paused_not_as_unserved(db):

@@ -19,6 +19,7 @@ from django_dhara.models import ReaperContact, Survey, Task, Worker
 from django_dhara.states import State
 from django_dhara.stats import current, survey
 from django_dhara.worker.runs import Demand
+from tests.support.plans import aging_sql, run
 from tests.support.privileges import without_privileges
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead, fresh
 
@@ -76,6 +77,22 @@ def test_the_facts_are_the_same_with_a_survey(backend):
     assert surveyed == read_facts(backend)
     assert surveyed[0][:3] == (4 if backend else 5, 1, 2)
     assert surveyed[3] == 1
+
+
+@pytest.mark.parametrize("burst", [1000, 10_000])
+def test_the_dead_entries_before_a_workers_position_are_not_read_unless_a_first_task_still_waits(burst):
+    run("TRUNCATE dhara_task CASCADE")  # earlier tests have left pages in the index
+    first, last = a_task(run_at=ago(7200)), a_task(run_at=ago(5))
+    make_survey()
+    run(aging_sql(burst))
+    position = {"backend": "default", "queue": "default", "priority": 0, "run_at": fresh(last).run_at.isoformat()}
+    survey.store_report(execute, WORKER, 0, [position], 600)
+    assert current.waiting("default", None)[0].ready == 2
+    first.delete()
+    pages = "SELECT pg_stat_get_xact_blocks_fetched('dhara_task_ready'::regclass)"
+    [(before,)] = run(pages)
+    assert current.waiting("default", None)[0].ready == 1
+    assert run(pages)[0][0] - before < 16
 
 
 def test_the_next_scan_finds_a_new_lane_and_keeps_an_empty_one():

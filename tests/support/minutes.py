@@ -123,7 +123,8 @@ def a_crew():
     Queue.objects.create(backend="default", name="reports", paused_at=ago(2400))
     for number in range(14):
         a_task(function=REPORT, queue="reports", run_at=ago(2300 - 60 * number))
-    for number in range(60):
+    a_task(queue="email", run_at=ago(190))  # the function of the oldest task must exist
+    for number in range(1, 60):
         a_task(function=MAIL, queue="email", run_at=ago(190 - number))
     for number in range(9):
         a_task("RUNNING", function=SHRINK, queue="images", worker_id=UUID(int=1 + number % 3), attempted_at=ago(number))

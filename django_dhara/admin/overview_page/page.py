@@ -121,7 +121,7 @@ def _attention_items(overview: Overview, links: AdminUrls) -> Iterator[dict[str,
         author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
         # The message for a queue that is falling behind already says how long its tasks have waited, so do not append
         # the duration to that message.
-        start = item.since if item.kind != "behind" else None
+        start = item.since if item.kind not in ("behind", "function_missing") else None
         url, link_text = links.of(item)
         yield {
             "level": "critical" if item.level == CRITICAL else item.level,

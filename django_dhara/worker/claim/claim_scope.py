@@ -82,8 +82,8 @@ class _FullScans:
 
     def record(self, since: str, pause: float, now: float) -> float:
         """Record any full scan, and return the pause after it, which is no longer than that of a whole scan."""
-        if self._is_deep:
-            self._deep_at = now + min(pause * self._backoff, MAX_BACKOFF_SECONDS)
+        if self._is_deep:  # the next one may come a pause early, rather than a pause late
+            self._deep_at = now + min(pause * self._backoff, MAX_BACKOFF_SECONDS) - self._pause
         if now >= self._recent[1][0] + RECENT_SECONDS:
             self._recent.append((now, since))
         return max(pause, min(pause * self._backoff, self._pause))
@@ -196,9 +196,8 @@ class ClaimScope:
     def _record_full_scan(self, result: ClaimResult, pause: float, now: float, *, may_back_off: bool) -> None:
         scans, last_run_at = self._full_scans, self._last_run_at
         if self._was_whole:  # the tasks of a backlog are old too, but they follow those of the previous claim
-            backs_off = may_back_off and all(
-                scans.covers(claim, now) or (last_run_at and claim.run_at >= last_run_at) for claim in result.claims
-            )
+            claims = (claim for claim in result.claims if last_run_at is None or claim.run_at < last_run_at)
+            backs_off = may_back_off and all(scans.covers(claim, now) for claim in claims)
             scans.record_whole(result.view.since, pause, now, backs_off=backs_off)
         stretched = scans.record(result.view.since, pause, now)
         if self._was_crowded:
