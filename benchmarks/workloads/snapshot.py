@@ -100,6 +100,7 @@ class W8(Workload):
             if load == _BURST:
                 with steady_load(trial, workers) as processes:
                     self._feed(trial, processes, scale.count(earlier), first)
+                    _await_later_task(trial, processes)
                     return measure_window(trial, processes, scale.seconds(self._AFTER_BURST_SECONDS), second)
             age(trial, scale.count(earlier), PER_SECOND, first, is_held=is_held)
             lane.server.checkpoint()
@@ -187,6 +188,13 @@ def _snapshot(trial: Trial, *, held: bool) -> Iterator[None]:
         session.execute("SELECT count(*) FROM dhara_task")
         yield
         session.execute("SELECT count(*) FROM dhara_task")  # fails unless the snapshot was held to the end
+
+
+def _await_later_task(trial: Trial, processes: Sequence[Process]) -> None:
+    """Wait until a task that is enqueued from now on has completed. The backlog is then gone."""
+    [(now,)] = trial.query("SELECT quote_literal(now())")
+    later = f"SELECT FROM dhara_task WHERE state = 'COMPLETED' AND finished_at > {now} AND enqueued_at > {now}"
+    trial.drain(processes, no_progress, lambda: trial.number(f"SELECT (count(*) = 0)::int FROM ({later}) AS task"))
 
 
 def _per_second(trial: Trial) -> list[list[float]]:
