@@ -72,6 +72,7 @@ EXEMPT = re.compile(
     r"""( WHERE\ task\.id\ =\ (ANY\ \S+|held\.id)\ AND\ [^\n]*  # repeats a condition of the locked rows
         | FROM\ (dhara_command\s+|dhara_worker\ )WHERE\ [^\n]*  # concerns neither a task nor a step
         | CASE\ WHEN\ line\ IS\ NULL\ AND\   # chooses the state of a follower's new task
+        | float8\ IS\ NULL\ AND\ EXISTS\ \(\s+SELECT\ FROM\ dhara_task\ WHERE\   # chooses which lanes to remember
         | verb\ =\ 'interrupt'\ AND\   # chooses what to write into the history
         )\Z""",
     re.VERBOSE,
