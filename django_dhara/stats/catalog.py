@@ -144,6 +144,10 @@ BEHIND = ProblemType(
     needs=("waiting", "workers"), remedy=gettext_lazy("Add workers, or look for slow functions on the queue's page."),
     describe_end=endings.describe_queue, describe_more=_more_queues, hidden_by=("no_workers",),
 )  # fmt: skip
+FUNCTION_MISSING = replace(
+    BEHIND, id="function_missing", continues="behind",
+    remedy=gettext_lazy("Deploy the function, add its old path to @task(aliases=[...]), or cancel its tasks."),
+)  # fmt: skip
 UNSERVED = ProblemType(
     "unserved", CRITICAL, _WORKERS, needs=("waiting", "workers"), remedy=_CHECK_QUEUES,
     describe_end=endings.describe_queue, describe_more=_more_queues, continues="behind", hidden_by=("no_workers",),
