@@ -1,0 +1,83 @@
+"""A bulk call needs as many statements for 40 tasks as for 4."""
+
+from functools import partial
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_dhara import Flow, Limit, Unique, batch, cancel, chain, enqueue_many, revive, task
+from django_dhara.models import Task
+from tests.app.models import Parcel
+from tests.app.tasks import add
+
+
+@task
+def ship(parcel: Parcel):
+    pass
+
+
+@task(unique=Unique("number"))
+def index(number):
+    pass
+
+
+@task(limits=Limit(1, per="number"))
+def call_out(number):
+    pass
+
+
+def calls(count):
+    return [add.bind(number, count) for number in range(count)]
+
+
+def keyed(count):
+    return partial(enqueue_many, [add.using(idempotency_key=f"{count} {i}").bind(1, 2) for i in range(count)])
+
+
+def duplicates(count):
+    keyed(count)()
+    return keyed(count)
+
+
+def canceled(count):
+    cancel(results := enqueue_many(calls(count)))
+    return results
+
+
+def flow(count, *, is_canceled=False):
+    created = Flow(batch(calls(count), then=add.bind(0, 0)))
+    if is_canceled:
+        created.cancel()
+    return created
+
+
+CASES = {
+    "keys": keyed,
+    "duplicates": duplicates,
+    "delays": lambda count: partial(enqueue_many, [add.using(run_after=i + 1).bind(1, 2) for i in range(count)]),
+    "instances": lambda count: partial(enqueue_many, [ship.bind(Parcel.objects.create()) for _ in range(count)]),
+    "unique": lambda count: partial(enqueue_many, [index.bind([count, i]) for i in range(count)]),
+    "limits": lambda count: partial(enqueue_many, map(call_out.bind, range(count))),
+    "chain": lambda count: partial(chain, *calls(count)),
+    "batch": lambda count: partial(batch, calls(count), then=add.bind(0, 0)),
+    "cancel": lambda count: partial(cancel, enqueue_many(calls(count))),
+    "revive": lambda count: partial(revive, canceled(count)),
+    "Flow.counts": lambda count: flow(count).counts,
+    "Flow.cancel": lambda count: flow(count).cancel,
+    "Flow.revive": lambda count: flow(count, is_canceled=True).revive,
+    "Flow.delete": lambda count: flow(count, is_canceled=True).delete,
+}
+
+
+def count_statements(call):
+    with CaptureQueriesContext(connection) as queries:
+        call()
+    return len(queries)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_statements_do_not_grow_with_the_tasks(db, name):
+    _, few, many = (count_statements(CASES[name](count)) for count in (2, 4, 40))
+    assert few == many > 0
+    assert name == "Flow.delete" or Task.objects.count() >= 46
