@@ -40,7 +40,7 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         return None
     cursor: _Cursor = cursors[statement, raw.info.encoding]
     connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - wrap it as `cursor()` does
-    return cursor.fetchall()
+    return [] if cursor.rownumber is None else cursor.fetchall()
 
 
 def _probe(connection: Any) -> None:
@@ -52,6 +52,12 @@ def forget(raw: psycopg.Connection[Any]) -> bool:
     """Restart the connection's count of statements. Return False if it may already have prepared statements."""
     cursors: _Cursors | None = vars(raw).pop(__name__, None)
     return cursors is None or not cursors.may_prepare
+
+
+def drop_all(raw: psycopg.Connection[Any]) -> None:
+    """Drop the connection's prepared statements. psycopg only notices that if it is sent like one of them."""
+    forget(raw)
+    _Cursor(raw).execute("DEALLOCATE ALL", {})
 
 
 def is_cached(cursor: psycopg.Cursor[Any]) -> bool:

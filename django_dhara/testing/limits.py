@@ -94,12 +94,19 @@ def keeping_throttles() -> Iterator[None]:
 
     In a TestCase, a rollback of the task's changes would also undo its throttles. In a worker, the throttles remain.
     """
-    with mock.patch.object(rate_tokens, "throttle", wraps=rate_tokens.throttle) as throttle:
+    calls: list[tuple[Any, ...]] = []
+    throttle = rate_tokens.throttle
+
+    def record(*arguments: Any) -> None:
+        calls.append(arguments)
+        throttle(*arguments)
+
+    with mock.patch.object(rate_tokens, "throttle", record):
         yield
-    for call in throttle.call_args_list:
+    for arguments in calls:
         # The original call has already raised this error in the task's function.
         with suppress(ValueError):
-            rate_tokens.throttle(*call.args)
+            throttle(*arguments)
 
 
 def record_throttle(keys: Sequence[str], delay: Any) -> None:

@@ -317,8 +317,9 @@ class Memory:
         entry.steps.put(replace(entry.steps[kind, name], deadline=now))
         entry.run_at = min(entry.run_at, now)
 
-    def result(self, id_: UUID) -> TaskResult:
-        return self.find(id_).result
+    def results(self, ids: Collection[UUID]) -> list[TaskResult]:
+        entries = {entry.id: entry for entry in self.entries}
+        return [entries[id_].result for id_ in ids if id_ in entries]
 
     def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:

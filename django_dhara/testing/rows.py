@@ -27,7 +27,7 @@ from django_dhara.limits.keys import Lane
 from django_dhara.logs.warning_store import store_warnings
 from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
 from django_dhara.pruning.retention import erase_all
-from django_dhara.results import TaskResult
+from django_dhara.results import TaskResult, read_results
 from django_dhara.run import execution
 from django_dhara.run.announcements import scheduled_task_signals
 from django_dhara.run.state import Run
@@ -35,6 +35,7 @@ from django_dhara.states import QUEUED, Outcome, State, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.testing.collected import insert_tasks
 from django_dhara.testing.plan import NEVER
+from django_dhara.testing.statements import Statements
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
 LEASE_SECONDS = 86_400.0
@@ -75,7 +76,7 @@ class DatabaseStore:
     ) -> None:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
-        self._execute = sql.on(self._database)
+        self._execute = Statements(self._database)
         self._selection = QueueSelection(backend.alias, queues or ())
         self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
         self._claimer.respects_throttles, self._leave_waiting = throttles, leave_waiting
@@ -91,7 +92,7 @@ class DatabaseStore:
         return claim
 
     def take_collected(self, ahead: timedelta) -> bool:
-        tasks = insert_tasks(self._backend, self._queues, ahead)
+        tasks = insert_tasks(self._backend, self._execute, self._queues, ahead)
         for call in scheduled_task_signals(type(self._backend), self._database, tasks) if tasks else ():
             call()
         return bool(tasks)
@@ -149,6 +150,7 @@ class DatabaseStore:
     def put_back(self) -> None:
         if self._set_aside:
             Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
+        self._execute.end()
 
     def _is_set_aside(self) -> Q:
         """Return a filter for the tasks that are still set aside, excluding any that `run_now()` has rescheduled."""
@@ -205,8 +207,9 @@ class DatabaseStore:
         Step.objects.using(self._database).filter(task_id=task, kind=kind, name=name).update(deadline=Now())
         self._queued_tasks().filter(id=task).update(run_at=Least("run_at", Now()))
 
-    def result(self, id_: UUID) -> TaskResult:
-        return self._backend.get_result(str(id_))
+    def results(self, ids: Collection[UUID]) -> list[TaskResult]:
+        found = {row.id: result for row, result in read_results(Task.objects.using(self._database).filter(id__in=ids))}
+        return [found[id_] for id_ in ids if id_ in found]
 
     def _open_waits(self, tasks: TaskQuerySet) -> QuerySet[Step]:
         return Step.objects.using(self._database).filter(_IS_OPEN_WAIT, task_id__in=tasks.values("id"))
