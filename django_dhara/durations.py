@@ -24,7 +24,7 @@ def to_seconds(value: object) -> float:
     """
     if isinstance(value, timedelta):
         return value.total_seconds()
-    if isinstance(value, bool) or not isinstance(value, Real | Decimal):
+    if isinstance(value, bool) or not isinstance(value, (int, float, Real, Decimal)):
         return math.nan
     try:
         return float(value)

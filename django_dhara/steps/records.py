@@ -31,7 +31,7 @@ class SecondsUntil(float):
     end: datetime
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # each run creates all of them, which would take four times as long if they were frozen
 class Record:
     """A stored step. `value`, `types` and `tasks` are JSON text; see the model `Step`.
 
@@ -51,7 +51,7 @@ class Record:
 
     @property
     def size(self) -> int:
-        return sum(len(text.encode()) for text in (self.value, self.types, self.tasks) if text)
+        return len(f"{self.value or ''}{self.types or ''}{self.tasks or ''}".encode())
 
     @property
     def is_open(self) -> bool:

@@ -94,11 +94,11 @@ class DatabaseSteps:
         return transaction.atomic(using=self._database)
 
     def load(self) -> list[Record]:
-        return [_to_record(*row) for row in self._execute(_LOAD, self._run)]
+        return _to_records(self._execute(_LOAD, self._run))
 
     def read(self, kind: StepKind, name: str) -> Record | None:
         rows = self._execute(_READ, {"task": self._task, "kind": kind.value, "name": name})
-        return _to_record(*rows[0]) if rows else None
+        return _to_records(rows)[0] if rows else None
 
     def insert(self, record: Record, *, seconds: float = 0.0) -> bool:
         seconds_left = None if record.seconds_left is None else f"{record.seconds_left:f} s"
@@ -145,5 +145,6 @@ class DatabaseSteps:
         batch_tokens.give_back(self._execute, self._backend.alias, key, count)
 
 
-def _to_record(kind: str, name: str, state: str, *values: Any) -> Record:
-    return Record(StepKind(kind), name, StepState(state), *values)
+def _to_records(rows: Sequence[tuple[Any, ...]]) -> list[Record]:
+    kinds, states = {kind.value: kind for kind in StepKind}, {state.value: state for state in StepState}
+    return [Record(kinds[row[0]], row[1], states[row[2]], *row[3:]) for row in rows]

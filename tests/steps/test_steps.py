@@ -63,6 +63,29 @@ def receive(context):
 # ------------------------------------------------------------------------------------------------------------ steps
 
 
+@pytest.mark.parametrize("stored", [2, 20])
+def test_a_replay_gives_only_its_first_step_and_new_work_the_full_checks(stored):
+    def body(context):
+        for number in range(stored):
+            assert context.step(f"step {number}", partial(int, number)) == number
+            context.sleep(f"sleep {number}", 0)
+        context.sleep("pause", HOUR)
+
+    result, begin = enqueue(body), steps_module.Steps._begin
+    work()
+    with patch.object(steps_module.Steps, "_begin", autospec=True, side_effect=begin) as spy:
+        resume()
+    assert (outcome(result), [each.args[2] for each in spy.call_args_list]) == (None, ["step 0", "pause"])
+
+
+def test_a_replay_may_not_ask_for_a_stored_step_twice():
+    result = enqueue(lambda context: [context.step("first", int), context.step("second", int), context.sleep("z", 9)])
+    work()
+    runs.deploy(result, lambda context: [context.step(name, int) for name in ("first", "second", "second")])
+    resume()
+    assert "'second' is used twice" in outcome(result)
+
+
 def test_a_stored_step_returns_its_value_and_the_code_between_steps_repeats():
     def body(context):
         note("between")()

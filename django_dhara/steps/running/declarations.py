@@ -83,6 +83,8 @@ class Declarations:
         The first step of a cleanup has to wait even if it is in a fallback for another exception. A step on another
         thread or in another asyncio task may see no exception.
         """
+        if not self._open:
+            return None
         waiting = [block for block in reversed(self._open) if block.is_cleanup and not block.has_steps]
         matching = [block for block in reversed(self._open) if error is None or block.error is error]
         return next((block.as_handling() for block in waiting + matching), None)
