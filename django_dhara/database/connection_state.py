@@ -14,6 +14,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 import psycopg
+from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ _REPORTED_SETTINGS = (
     b"default_transaction_read_only", b"standard_conforming_strings", b"session_authorization", b"is_superuser",
     b"search_path",  # must be the last; see `_have_settings_changed()`
 )  # fmt: skip
+
+_IDLE = int(TransactionStatus.IDLE)
 
 #: When a connection to each database has last turned out to be lost or read-only. Older ones are probably no better.
 _stale_before: dict[str, float] = {}
@@ -107,6 +110,8 @@ class ConnectionState:
         #: The number of open savepoints with which the test tools protect a test's transaction.
         self.test_savepoints = 0
         self._first_settings: tuple[Any, ...] | None = None
+        #: Whether the session is meant to autocommit, and only Django's usual rules decide when it is closed.
+        self._is_ordinary = False
 
     def wrap(self, purpose: Purpose, **wrappers: Callable[..., object]) -> None:
         """Have each named method call `wrapper(connection, method, *arguments)`, unless that was done before.
@@ -127,6 +132,29 @@ class ConnectionState:
         self.has_failed = self.has_path = self.is_altered = False
         self.opened_at = self.checked_at = monotonic()
         self._first_settings = () if (raw := self.session) is None else _read_settings(raw)
+        settings, check = self._connection.settings_dict, self._connection.close_if_unusable_or_obsolete
+        has_usual_check = getattr(check, "__func__", None) is DatabaseWrapper.close_if_unusable_or_obsolete
+        self._is_ordinary = bool(
+            raw and has_usual_check and settings["AUTOCOMMIT"] and not settings["OPTIONS"].get("pool")
+        )
+
+    def can_stay(self, *, check_settings: bool = False) -> bool:
+        """Whether `condition()` would find nothing wrong, and Django would keep the session.
+
+        That is the usual case between two runs, and this answers it in a third of the time.
+        """
+        connection = self._connection
+        return (
+            self._is_ordinary
+            and (raw := connection.connection) is not None
+            and (connection.close_at is None or monotonic() < connection.close_at)
+            and connection.autocommit
+            and not (connection.in_atomic_block or connection.errors_occurred)
+            and not (self.has_failed or self.has_path or self.is_altered or (_stale_before and self.is_stale))
+            and raw.pgconn.transaction_status == _IDLE  # it is unknown if the session is closed
+            and not (check_settings and _read_settings(raw) != self._first_settings)
+            and not is_terminated(raw)
+        )
 
     def mark_all_stale(self) -> None:
         """Record that all sessions of this process to the same database should be replaced."""

@@ -43,7 +43,8 @@ def record(path, name):
     frame = sys._getframe()
     while frame.f_code.co_name != "_run_batch":
         frame = frame.f_back
-    claims, claim = frame.f_locals["claims"], frame.f_locals["claim"]
+    claims = frame.f_locals["claims"]
+    claim = claims[-1 - len(frame.f_locals["runs"])]
     before = claims.index(claim)
     line = {"name": name, "pid": os.getpid(), "batch": frame.f_locals["start_until"]}
     with Path(path).open("a") as file:

@@ -179,6 +179,23 @@ def test_a_health_check_closes_a_lost_connection(other_session):
     assert other_session.connection is None
 
 
+@relies_on(
+    "Django",
+    "django.db.backends.postgresql.base.DatabaseWrapper close_at health_check_done",
+    "database/connection_state.py run/connections/isolation.py",
+)
+def test_the_check_between_requests_only_rearms_the_health_check_until_close_at(own):
+    """Between two runs, a connection that can stay skips that check."""
+    own.ensure_connection()
+    own.close_at, own.health_check_done = None, True
+    before = vars(own).copy()
+    own.close_if_unusable_or_obsolete()
+    assert vars(own) == before | {"health_check_done": False}
+    own.close_at = 0
+    own.close_if_unusable_or_obsolete()
+    assert own.connection is None
+
+
 @relies_on("Django", "_connection_pools", "contrib/celery/_blocking.py")
 def test_all_connections_share_one_dict_of_pools(own):
     """A forked process must start with empty pools, without closing its parent's sessions."""
@@ -1627,7 +1644,7 @@ NOT_CHECKED_AT_START = {
     """,
     "The trials use them, although no object has them in advance.": "co_name contains_over_clause fetchmany",
     "An optimization turns itself off.": """
-        _close _cursor _prepare_cursor close_if_health_check_failed create_connection errors_occurred get_new_connection
+        _close _cursor _prepare_cursor close_if_health_check_failed create_connection get_new_connection
         health_check_enabled queries_logged receivers timezone_name validate_no_broken_transaction
     """,
     "They are imported, so a missing one is reported at once, and no guarantee rests on their details.": """

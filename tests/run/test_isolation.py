@@ -76,10 +76,56 @@ def test_a_session_that_is_lost_during_the_check_before_a_run_is_only_closed(con
         isolation.begin(a_run())
         isolation.before_run()
 
+    connection_state.state_of(connection).has_failed = True  # a session that is as good as new is only checked once
     monkeypatch.setattr(isolation, "_must_replace", lambda checked, **_: checked is connection)
     copy_context().run(begin)
     assert connection.connection is None
     assert "could not be closed" not in caplog.text
+
+
+MOMENTS = pytest.mark.parametrize(
+    "moment", [isolation.before_run, lambda: isolation.after_run("shop.ship")], ids=["before", "after"]
+)
+PERSISTENT = pytest.mark.parametrize("connection", ["persistent"], indirect=True)
+
+
+@MOMENTS
+@PERSISTENT
+def test_an_unchanged_session_skips_the_full_checks_until_it_expires(connection, moment):
+    connection.health_check_done = True
+    with mock.patch.object(connection_state.state_of(connection), "condition") as condition:
+        moment()
+    assert (condition.called, connection.health_check_done, connection.connection.closed) == (False, False, False)
+    connection.close_at = 0
+    moment()
+    assert connection.connection is None
+
+
+@MOMENTS
+@PERSISTENT
+def test_django_still_checks_a_session_after_an_error(connection, moment):
+    connection.errors_occurred = True
+    moment()
+    assert not connection.errors_occurred
+
+
+@MOMENTS
+@PERSISTENT
+def test_a_backends_own_check_is_still_called(connection, moment):
+    with mock.patch.object(connection, "close_if_unusable_or_obsolete") as check:
+        connection.close()
+        connection.connect()
+        moment()
+    assert check.called
+
+
+@PERSISTENT
+def test_a_connection_that_was_opened_between_two_runs_is_checked(connection, database):
+    isolation.after_run("shop.ship")
+    (other := database("other")).ensure_connection()
+    other.connection.close()
+    isolation.before_run()
+    assert other.connection is None
 
 
 def run(connection, change=lambda cursor: None, end=lambda: None, *, reuse=True):

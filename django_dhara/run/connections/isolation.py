@@ -53,6 +53,8 @@ class _ThreadState(threading.local):
     """Tracks whether this thread has ever opened a connection. If it has not, the reset between runs is skipped."""
 
     connected = False
+    #: Its connections at the end of the previous run, unless one has been opened since. Looking them up is slow.
+    known: Sequence[BaseDatabaseWrapper] = ()
     #: True while a connection is checked or released between runs, or by `close_old_connections()`.
     is_routine = False
     #: Python deletes this object when the thread ends.
@@ -97,7 +99,7 @@ def _sort_hosts(connection: BaseDatabaseWrapper, get_parameters: Callable[[], di
 
 def _watch_connection(connection: Any, **kwargs: Any) -> None:
     """Called for each new session. `Purpose` explains the wrappers, and defines their order."""
-    _thread_state.connected = True
+    _thread_state.connected, _thread_state.known = True, ()
     state = state_of(connection)
     state.record_new_session()
     statements.watch_queries(connection)
@@ -259,10 +261,14 @@ def before_run() -> None:
     hooks.forget_tenants()
     if _watching and not _thread_state.connected:
         return
-    for connection in connections.all(initialized_only=True):
-        connection.queries_log.clear()  # `reset_queries()` would look the connections up again, which is slow
+    for connection in _thread_state.known or connections.all(initialized_only=True):
+        connection.queries_log.clear()  # `reset_queries()` would look the connections up again
         try:
-            if state_of(connection).condition(check_socket=True) & _UNUSABLE:
+            if (state := state_of(connection)).usage and state.can_stay():
+                connection.health_check_done, state.usage.opener = False, None
+                state.usage.pass_to(cutoff.active_run.get())  # so that `_take_over()` does not check it again
+                continue
+            if state.condition(check_socket=True) & _UNUSABLE:
                 _force_close(connection)
             _close_routinely(connection, connection.close_if_unusable_or_obsolete)
         except Exception:
@@ -280,9 +286,14 @@ def after_run(function: str, *, reuse: bool = False) -> Sequence[str]:
     """
     if _watching and not _thread_state.connected:
         return ()
-    databases = []
-    for connection in connections.all(initialized_only=True):
+    databases, opened = [], connections.all(initialized_only=True)
+    _thread_state.known = opened if _watching else ()
+    for connection in opened:
         try:
+            _detach(connection)
+            if state_of(connection).can_stay(check_settings=True):
+                connection.health_check_done = False
+                continue
             if _close_if_changed(connection, function, reuse=reuse):
                 databases.append(connection.alias)
             if reuse and connection.connection is not None and connection.settings_dict["CONN_MAX_AGE"] == 0:

@@ -19,7 +19,7 @@ import socket
 
 #: The version of the messages between a worker and its children. A child announces it, in case the installed code has
 #: changed since the worker started.
-PROTOCOL = 9
+PROTOCOL = 10
 
 
 class Gate:

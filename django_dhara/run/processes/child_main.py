@@ -19,6 +19,7 @@ import signal
 import sys
 import threading
 from asyncio import CancelledError
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -144,7 +145,7 @@ class Child(ChildReporter):
         #: How many more bytes may be sent before the parent has to be woken. None if it is reading messages already.
         self._quiet_bytes: int | None = None
         self._options: Options | None = None
-        self._pid = os.getpid()
+        self._pid, self._main_thread = os.getpid(), threading.main_thread().ident
         #: Set when the receivers of `child_stopping` have returned.
         self.has_stopped = threading.Event()
         self._send_lock = threading.Lock()
@@ -196,16 +197,19 @@ class Child(ChildReporter):
         self._quiet_bytes = MAX_UNREAD_BYTES if len(claims) > 1 else None
         output.check()
         has_token = child_gate.take_token(self._gate)
-        for claim in claims:
-            if not has_token:
-                return
-            run = self.create_run(claim, worker, backend, alias, options, lease_ends)
+        # Between functions, which empty the processor's caches, this would take three times as long.
+        runs = deque([self.create_run(claim, worker, backend, alias, options, lease_ends) for claim in claims])
+        for run in runs if len(runs) > 1 else ():
+            if (task := registry.known(run.claim.function)) and execution.decode(run) is None:
+                run.task = task
+        while has_token:
+            run = runs.popleft()
             report = self._context.copy().run(self._run, run)
             self._exit_if_forked()
             output.flush()
             if run.has_left_loop:
                 self.send("unusable")
-            may_go_on = claim is not claims[-1] and monotonic() < start_until and not run.has_left_loop
+            may_go_on = bool(runs) and monotonic() < start_until and not run.has_left_loop
             has_token = may_go_on and child_gate.take_token(self._gate)
             self.send("ended", *report, has_token, is_urgent=not has_token)
 
@@ -240,7 +244,8 @@ class Child(ChildReporter):
             return self._commands.get()
 
     def _run(self, run: Run) -> tuple[Any, ...]:
-        run.outcome = execution.run_task(run, self._call) if monotonic() <= run.lease_ends else HandedBack()
+        has_lease, is_decoded = monotonic() <= run.lease_ends, run.task is not None
+        run.outcome = execution.run_task(run, self._call, is_decoded=is_decoded) if has_lease else HandedBack()
         self._reset_signal_handlers()
         return build_report(run)
 
@@ -290,12 +295,12 @@ class Child(ChildReporter):
 
     def send(self, *message: Any, is_urgent: bool = True) -> None:
         self._exit_if_forked()
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main:
+        thread = threading.get_ident()
+        if is_main := thread == self._main_thread:
             self._main_thread_sends = True
         try:
             with self._send_lock:
-                self._sender = threading.get_ident()
+                self._sender = thread
                 try:
                     self._write(pickle.dumps(message), is_urgent)
                 finally:
@@ -312,7 +317,9 @@ class Child(ChildReporter):
             if is_urgent or self._quiet_bytes < 0:
                 self._quiet_bytes = None
                 child_gate.wake_worker(self._gate)  # before the write, which blocks if the message is large
-        self._connection.send_bytes(data)
+        rest = memoryview(len(data).to_bytes(4) + data)
+        while rest:
+            rest = rest[os.write(self._connection.fileno(), rest) :]
 
     def _listen(self) -> None:
         try:
@@ -360,7 +367,7 @@ class Child(ChildReporter):
         coroutine = self._coroutine
         if coroutine is not None and asyncio.current_task(coroutine.get_loop()) is not coroutine:
             return stacks.format_frames(stacks.coroutine_frames(coroutine.get_coro()))
-        return stacks.format_frames(stacks.thread_frames(threading.main_thread().ident))
+        return stacks.format_frames(stacks.thread_frames(self._main_thread))
 
     def _on_stop(self, signum: int, frame: Any) -> None:
         """Handle SIGTERM. Python calls this on the main thread, between two bytecode instructions."""

@@ -58,8 +58,8 @@ MAX_MESSAGE_BYTES = 500_000_000
 #: Stands for the exit code of a fork whose preloaded process could not report it.
 UNKNOWN_EXIT_CODE = -1000
 
-#: Returns the arguments that recreate a claim. A tuple is pickled several times as fast as a dataclass.
-claim_values = attrgetter(*[field.name for field in fields(Claim)])
+#: Returns the values of a claim, with its id as a number. They are pickled several times as fast as the objects.
+claim_values = attrgetter("id.int", *[field.name for field in fields(Claim)][1:])
 
 
 class ChildError(Exception):
@@ -100,6 +100,8 @@ class ChildProcess:
         self._has_message.register(self._connection.fileno(), select.POLLIN)
         self._is_woken.register(self._gate.own_end, select.POLLIN)
         self._is_woken.register(self._connection.fileno(), 0)  # only reports that the child has closed the connection
+        #: The bytes that have been read, but not yet taken as messages. One read usually gets all outcomes of a batch.
+        self._input = bytearray()
         #: The number of runs that this child has started.
         self.tasks = 0
         #: False if a function has damaged the child, which must then get no more runs.
@@ -243,7 +245,7 @@ class ChildProcess:
     def _wait_for_end(self, put_back: Callable[[list[Run]], None]) -> Sequence[Any]:
         """Process the child's messages until the run has ended, and return the values of that last message."""
         while True:
-            if not self._has_message.poll(0):
+            if not (self._input or self._has_message.poll(0)):
                 self._wait_for_message(put_back)
             kind, *values = self._receive()
             if kind == "ended":
@@ -252,12 +254,20 @@ class ChildProcess:
             self._on_message(kind, *values)
 
     def _receive(self) -> Any:
-        try:
-            return pickle.loads(self._connection.recv_bytes(MAX_MESSAGE_BYTES))  # noqa: S301 - from our own child
-        except OSError as error:
-            if self._connection.readable:
-                raise
-            raise ValueError("its length is invalid") from error
+        """Return the next message, which begins with its length in four bytes."""
+        self._fill(4)
+        if (end := 4 + int.from_bytes(self._input[:4])) > MAX_MESSAGE_BYTES:
+            raise ValueError("its length is invalid")
+        self._fill(end)
+        message = self._input[4:end]
+        del self._input[:end]
+        return pickle.loads(message)  # noqa: S301 - from our own child
+
+    def _fill(self, size: int) -> None:
+        while len(self._input) < size:
+            if not (data := os.read(self._connection.fileno(), 65_536)):
+                raise EOFError
+            self._input += data
 
     def _wait_for_message(self, put_back: Callable[[list[Run]], None]) -> None:
         if len(self._runs) == 1:
@@ -341,7 +351,7 @@ class ChildProcess:
         Raises:
             EOFError, OSError: the child has exited.
         """
-        if self._has_message.poll(1000 * seconds):
+        if self._input or self._has_message.poll(1000 * seconds):
             return self._receive()
         if not self.is_alive and not self._has_message.poll(0):
             raise EOFError
@@ -445,7 +455,8 @@ def read_report(
         times: its start and end by the monotonic clock, which processes share.
     """
     run.settled, run.started, run.ended = settled, times[0] or run.started, times[1]
-    counters.ENQUEUED.add_all(enqueued)
+    if enqueued:
+        counters.ENQUEUED.add_all(enqueued)
     if isinstance(outcome, str):
         return Completed(outcome)
     if unknown_function_message is not None:

@@ -42,7 +42,7 @@ class ChildReporter:
     def create_run(
         self, claim: tuple[Any, ...], worker: UUID, backend: type, alias: str, options: Options, lease_ends: float
     ) -> Run:
-        run = Run(Claim(*claim), worker, backend, alias, options, self, lease_ends)
+        run = Run(Claim(UUID(int=claim[0]), *claim[1:]), worker, backend, alias, options, self, lease_ends)
         run.effects.on_change = partial(self.send, "effects", run.key, is_urgent=False)
         return run
 

@@ -29,9 +29,10 @@ _ALIAS = "dhara_self_test"
 _INTERCEPTED = """chunked_cursor close close_if_unusable_or_obsolete commit connect ensure_connection on_commit rollback
     run_and_clear_commit_hooks savepoint_commit savepoint_rollback set_rollback"""
 ATTRIBUTES = {
-    "DatabaseWrapper": f"""{_INTERCEPTED} allow_thread_sharing atomic_blocks autocommit closed_in_transaction copy
-        execute_wrappers get_autocommit get_connection_params in_atomic_block is_usable needs_rollback queries_log
-        run_on_commit savepoint_ids savepoint_state timezone validate_thread_sharing wrap_database_errors""",
+    "DatabaseWrapper": f"""{_INTERCEPTED} allow_thread_sharing atomic_blocks autocommit close_at copy
+        closed_in_transaction errors_occurred execute_wrappers get_autocommit get_connection_params health_check_done
+        in_atomic_block is_usable needs_rollback queries_log run_on_commit savepoint_ids savepoint_state timezone
+        validate_thread_sharing wrap_database_errors""",
     "CursorWrapper": "_execute _executemany callproc",
     "CursorDebugWrapper": "copy",
     "Atomic": "_from_testcase",
