@@ -15,7 +15,7 @@ from benchmarks.contender import Contender
 ROOT = Path(__file__).resolve().parent.parent
 _INSTALL_SECONDS = 900
 #: Inherited variables that would change what a driver does.
-_FOREIGN = ("PG", "DHARA_", "LOCALDB_", "DJANGO_", "PYTHON", "VIRTUAL_ENV", "NODE_", "BENCH_")
+_FOREIGN = ("PG", "DHARA_", "LOCALDB_", "DJANGO_", "PYTHON", "VIRTUAL_ENV", "NODE_", "BENCH_", "CELERY_")
 
 
 class NotInstalled(Exception):

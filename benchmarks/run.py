@@ -43,6 +43,7 @@ class Section(TypedDict):
     targets: list[dict[str, Any]]
     series: dict[str, dict[str, list[Any]]]
     pairs: NotRequired[list[dict[str, Any]]]
+    by_round: NotRequired[list[dict[str, Any]]]
 
 
 class Run:
@@ -115,6 +116,10 @@ class Run:
         figures = {row: _folded(workload, each) for row, each in rounds.items()}
         ours = figures.get(OURS.name, {})
         taking = {contender for _, contender in steps(workload, self._contenders, self._scale, 0)}
+        by_round = [
+            {row: each[number] for row, each in rounds.items() if number < len(each)}
+            for number in range(self._rounds if workload.by_round else 0)
+        ]
         return {
             "workload": workload.name,
             "title": workload.title,
@@ -136,7 +141,15 @@ class Run:
                 for row in rounds
             },
             "failed": failed,
-            "targets": [targets.judge(target, figures).as_dict() for target in workload.targets],
+            "targets": [targets.judge(target, figures, by_round).as_dict() for target in workload.targets],
+            "by_round": [
+                {
+                    "says": target.says,
+                    "ratios": {m: targets.round_ratios(target, m, by_round) for m in workload.by_round},
+                }
+                for target in workload.targets
+                if workload.by_round
+            ],
             "series": series,
         }
 
@@ -149,7 +162,8 @@ def steps(
     With `--against`, the two commits swap places each round, so that neither gains from going first.
     """
     in_turn = contenders[::-1] if scale.against and number % 2 else contenders
-    for part in filter(scale.includes, workload.parts(scale)):
+    parts = workload.parts(scale)
+    for part in filter(scale.includes, parts[::-1] if workload.by_round and number % 2 else parts):
         if number == 0 or not workload.is_once(part):
             for contender in in_turn:
                 is_supported = not contender.only or workload.name in contender.only
@@ -177,6 +191,7 @@ def _paired(section: Section, workload: Workload, commit: str) -> Section:
         "prediction": pairs.PREDICTION,
         "predicted": {},
         "targets": [],
+        "by_round": [],
         "series": {},
         "pairs": list(pairs.compare(rounds, commit, workload.paired)),
     }

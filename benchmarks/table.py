@@ -25,7 +25,20 @@ def lines(section: Mapping[str, Any]) -> Iterator[str]:
     if len(judged := _judged(section)) > 1:
         yield from _aligned(judged)
         yield ""
+    if ratios := _round_ratios(section):
+        yield from (*_aligned(ratios), "")
     yield from _statements(section)
+
+
+def _round_ratios(section: Mapping[str, Any]) -> list[list[str]]:
+    """A table with each round's ratio for the targets that were measured, or no rows."""
+    titles = {metric["name"]: metric["title"] for metric in section["metrics"]}
+    measured = [each for each in section.get("by_round", ()) if any(each["ratios"].values())]
+    body = [
+        [each["says"], *(", ".join(f"{ratio:.2f}" for ratio in ratios) for ratios in each["ratios"].values())]
+        for each in measured
+    ]
+    return [["ratio in each round", *(titles[name] for name in measured[0]["ratios"])], *body] if body else []
 
 
 def _statements(section: Mapping[str, Any]) -> Iterator[str]:
@@ -42,6 +55,8 @@ def _statements(section: Mapping[str, Any]) -> Iterator[str]:
 def markdown(section: Mapping[str, Any]) -> Iterator[str]:
     """A section for RESULTS.md: its medians with their ranges, then its failures and the targets that were not met."""
     yield from piped(_figures(section, [line[:-1] for line in (heads(section), *rows(section, with_range))]))
+    if ratios := _round_ratios(section):
+        yield from piped(ratios)
     notes = [f"- {row} failed: {reason}" for row, reason in section["failed"].items()]
     notes += [f"- {note}" for note in _unsteady(section)]
     notes += [_unmet(each) for each in section["targets"] if not each["must_held"]]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from statistics import median
 from typing import Any
 
 #: Figures by row of the table and name.
@@ -54,11 +55,13 @@ class Verdict:
         return asdict(self)
 
 
-def judge(target: Target, figures: Figures) -> Verdict:
-    """Compare a figure of ours with its target."""
+def judge(target: Target, figures: Figures, rounds: Sequence[Figures] = ()) -> Verdict:
+    """Compare a figure of ours with its target. If rounds are given, the median of their ratios counts."""
     value = figures.get(target.row, {}).get(target.metric)
     beside, reference = _best(target, figures)
     ratio = value / reference if value is not None and reference else None
+    if ratios := round_ratios(target, target.metric, rounds):
+        ratio = median(ratios)
     judged = ratio if target.of else value
     return Verdict(
         says=target.says or _words(target),
@@ -72,6 +75,12 @@ def judge(target: Target, figures: Figures) -> Verdict:
         aim=target.aim,
         aim_held=None if target.aim is None else _held(judged, target.aim, target.at_most),
     )
+
+
+def round_ratios(target: Target, metric: str, rounds: Sequence[Figures]) -> list[float]:
+    """The ratio between the target's rows for this figure, in each round that has both."""
+    verdicts = (judge(replace(target, metric=metric), figures) for figures in rounds)
+    return [verdict.ratio for verdict in verdicts if verdict.ratio is not None]
 
 
 def _best(target: Target, figures: Figures) -> tuple[str, float | None]:

@@ -26,7 +26,9 @@ _ORDERS = """
 """
 _CHANGED = "SELECT count(*) FROM bench_order WHERE changes > 0"
 _PROCESSES = "SELECT count(DISTINCT changed_by) FROM bench_order WHERE changes > 0"
-_SECONDS, _STEP_SECONDS, _START_SECONDS = 3.0, 0.3, 60.0
+#: A round measures this many tasks, unless that would take longer than `_MAX_SECONDS`.
+_TASKS, _MAX_SECONDS = 5_000, 12.0
+_STEP_SECONDS, _START_SECONDS = 0.3, 60.0
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,9 @@ class _Case:
 
 
 _FOUR, _UNTUNED = {"BENCH_PROCESSES": "4"}, {"BENCH_CONN_MAX_AGE": "0"}
-_LOOPS, _PREFORK, _CHILDREN, _THREADS = "bare, 4 loops", "celery, prefork", "4 processes", "default threads"
+_LOOPS, _CHILDREN, _THREADS = "bare, 4 loops", "4 processes", "default threads"
+_PREFORK, _NEW_PREFORK = "celery, prefork, early acknowledgement", "celery, prefork, CONN_MAX_AGE=0"
+_EARLY = {"BENCH_ACKS_EARLY": "1"}
 _NEW_THREADS, _NEW_CHILDREN = "CONN_MAX_AGE=0, threads", "CONN_MAX_AGE=0, processes"
 _OWN, _ATOMIC, _ASYNC, _KEYED = "own transaction", "atomic=True", "async def", "limit for each row"
 _COROUTINES, _TEN, _ISOLATED = "bare, 10 coroutines", {"BENCH_COROUTINES": "10"}, {"BENCH_ISOLATED": "1"}
@@ -58,12 +62,13 @@ _TEN_THREADS = {"BENCH_THREADS": "10"} | _ISOLATED
 _CASES = {
     "bare, 1 loop": _Case(LIMIT, loops=1),
     "bare, 4 isolated loops": _Case(LIMIT, loops=4, variables=_ISOLATED),
+    "bare, 4 children": _Case(LIMIT, variables=_FOUR | _ISOLATED),
     _LOOPS: _Case(LIMIT, loops=4),
     _CHILDREN: _Case(variables=_FOUR),
-    "bare, 4 children": _Case(LIMIT, variables=_FOUR | _ISOLATED),
-    _PREFORK: _Case(CELERY, variables=_FOUR),
-    "celery, prefork, early acknowledgement": _Case(CELERY, variables=_FOUR | {"BENCH_ACKS_EARLY": "1"}),
+    _PREFORK: _Case(CELERY, variables=_FOUR | _EARLY),
     _NEW_CHILDREN: _Case(variables=_FOUR | _UNTUNED),
+    _NEW_PREFORK: _Case(CELERY, variables=_FOUR | _EARLY | _UNTUNED),
+    "celery, prefork": _Case(CELERY, variables=_FOUR),
     "celery, thread pool": _Case(CELERY),
     "bare, 10 threads, CONN_MAX_AGE=0": _Case(LIMIT, loops=1, variables=_TEN_THREADS | _UNTUNED),
     "bare, 10 threads": _Case(LIMIT, loops=1, variables=_TEN_THREADS),
@@ -85,17 +90,20 @@ class W19(Workload):
     title = "Real tasks"
     measures = (
         "Each task reads one row of a model with eight columns by its primary key, changes it and calls `save()`. One "
-        "worker command works on a backlog, and is measured for 3 seconds once all its processes have started. The "
+        "worker command works on a backlog. Once all its processes have started, it is measured for 5,000 tasks, or "
+        "for 12 seconds at most. Every other round runs backward, and each target is the median of its rounds' ratios. "
+        "Rows without a target are measured once. The "
         "bare loops call the same function without a queue, each in its own process. Isolated loops also check or "
         "reset their connection after each call, as a worker does, and so do the bare threads and children. The "
         "children get their tasks from a parent that only claims and settles. Like a worker's children, they are fresh "
         "interpreters, reset their process after each task, and report each outcome at once. The coroutines with a "
         "queue are isolated too, and get their tasks from a thread that only claims and settles. Rows that name no "
-        "other contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. The "
+        "other contender are django-dhara's, with default threads and CONN_MAX_AGE=60 unless they say otherwise. "
+        "`PREPARED_ENQUEUES` is off. Celery with CONN_MAX_AGE=0 acknowledges early and has no CELERY_DB_REUSE_MAX. The "
         "CPU time of the server is PostgreSQL's, and does not include Redis."
     )
     prediction = (
-        "The ORM takes most of the time. Four processes reach 0.77 of four bare loops, which is 2.1 x Celery. "
+        "The ORM takes most of the time. Four processes reach 0.85 of four bare loops, which is 1.85 x Celery. "
         "`atomic=True` reaches 0.75 of a function with its own transaction. CONN_MAX_AGE=0 costs 10 %, a limit 5 %, "
         "and `async def` reaches 0.75 of bare coroutines. A closed breaker costs as much as a limit, because a success "
         "writes nothing more."
@@ -103,13 +111,15 @@ class W19(Workload):
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
         Metric("rate", "tasks/s"),
+        Metric("cpu", "CPU µs/task"),
         Metric("worker_cpu", "worker CPU µs/task"),
         Metric("server_cpu", "server CPU µs/task"),
     )
     primary = "rate"
     targets = (
         Target(_CHILDREN, "rate", 0.8, 0.9, of=(_LOOPS,), says="4 processes vs. no queue"),
-        Target(_CHILDREN, "rate", 2.0, 2.3, of=(_PREFORK,), says="4 processes vs. Celery"),
+        Target(_CHILDREN, "rate", 1.8, 2.0, of=(_PREFORK,), says="4 processes vs. Celery"),
+        Target(_NEW_CHILDREN, "rate", 3.0, 3.5, of=(_NEW_PREFORK,), says="CONN_MAX_AGE=0 vs. Celery"),
         Target(_ATOMIC, "rate", 0.75, 0.85, of=(_OWN,), says=_ATOMIC),
         Target(_NEW_THREADS, "rate", 0.85, 0.95, of=(_THREADS,), says=_NEW_THREADS),
         Target(_NEW_CHILDREN, "rate", 0.8, 0.95, of=(_CHILDREN,), says=_NEW_CHILDREN),
@@ -117,7 +127,7 @@ class W19(Workload):
         Target(_KEYED, "rate", 0.85, 0.95, of=(_THREADS,), says=_KEYED),
         Target(_BREAKER, "rate", 0.9, of=(_KEYED,), says=_BREAKER),
     )
-    paired = ("rate",)
+    paired = by_round = ("rate", "cpu")
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         return tuple(_CASES)
@@ -125,20 +135,23 @@ class W19(Workload):
     def takes(self, contender: Contender, part: str) -> bool:
         return contender.name == _CASES[part].contender
 
+    def is_once(self, part: str) -> bool:
+        return not any(part in (target.row, *target.of) for target in self.targets)
+
     def row(self, contender: Contender, part: str) -> str:
         return part
 
     def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
         case = _CASES[part]
         # Redis has no templates, so it is filled each time, and with fewer tasks.
-        count = _ROWS // 3 if case.contender == CELERY else _ROWS
+        count = _ROWS // 2 if case.contender == CELERY else _ROWS
         with lane.trial(case.workload, _template(lane, case)) as trial:
-            trial.variables |= case.variables
+            trial.variables |= {"DHARA_PREPARED_ENQUEUES": "0", **case.variables}
             if case.contender == CELERY:
                 trial.run("fill", "change", count)
             with _loops(trial, case.loops) if case.loops else trial.workers(1, 0) as workers:
                 _await_start(trial, workers, int(case.variables.get("BENCH_PROCESSES", len(workers))))
-                figures = _watch(trial, workers, count, scale.seconds(_SECONDS), on_progress)
+                figures = _watch(trial, workers, count, scale, on_progress)
             changes = dict(trial.query("SELECT changes, count(*) FROM bench_order GROUP BY changes"))
             finished = count - trial.remaining() if case.contender == CELERY else trial.done()
         # Celery may stop before it has acknowledged its last tasks, and a loop has no tasks.
@@ -174,20 +187,22 @@ def _await_start(trial: Trial, workers: Sequence[Process], expected: int) -> Non
 
 
 def _watch(
-    trial: Trial, workers: Sequence[Process], count: int, seconds: float, on_progress: OnProgress
+    trial: Trial, workers: Sequence[Process], count: int, scale: Scale, on_progress: OnProgress
 ) -> dict[str, float]:
-    """Measure for `seconds`, or until the backlog is about to run out."""
+    """Measure one round. It ends early if the backlog is about to run out."""
+    tasks, seconds = scale.count(_TASKS), scale.seconds(_MAX_SECONDS)
     cpu_before = cpu_seconds(trial, workers)
     began, first = time.monotonic(), trial.number(_CHANGED)
     passed, last, step = 0.0, first, 0.0
-    while passed < seconds and last + 2 * step < count:
+    while last - first < tasks and passed < seconds and last + 2 * step < count:
         _step(workers)
         passed, changed = time.monotonic() - began, trial.number(_CHANGED)
         last, step = changed, changed - last
-        on_progress(passed / seconds)
+        on_progress(min(max((last - first) / tasks, passed / seconds), 1.0))
     if last in (first, count):
         raise workers[0].failure(f"no steady rate: {first:g} of {count} rows were changed at first, and then {last:g}")
     cpu = {name: used - cpu_before[name] for name, used in cpu_seconds(trial, workers).items()}
+    cpu["cpu"] = sum(cpu.values())
     return {"rate": (last - first) / passed} | {name: used * 1e6 / (last - first) for name, used in cpu.items()}
 
 

@@ -90,6 +90,9 @@ class Workload(ABC):
     #: The figures that `--against` compares, and a sentence on what it does differently.
     paired: ClassVar[tuple[str, ...]] = ()
     when_paired: ClassVar[str] = ""
+    #: The figures whose ratios are reported for each round. If there are any, every other round runs backward, and a
+    #: target is judged by the median of its rounds' ratios.
+    by_round: ClassVar[tuple[str, ...]] = ()
     #: Whether `all` includes it. If not, it runs only when it is named.
     is_in_all: ClassVar[bool] = True
 

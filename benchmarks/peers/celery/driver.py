@@ -1,7 +1,7 @@
 """Celery with Redis: threads, late acknowledgement, no results, and a large prefetch for short tasks.
 
 Late acknowledgement is what makes Celery run a task at least once, as the other queues do. It is not Celery's
-default, so one row of W19 goes without it.
+default, so two rows of W19 go without it.
 """
 
 import contextlib
@@ -25,14 +25,15 @@ if harness.WORKLOAD in {"W19", "W28"}:  # Celery looks for Django when the app i
 if harness.WORKLOAD == "W28":
     import heavy_site
 
-app = celery.Celery("benchmark", broker=os.environ.get("BENCH_REDIS"))
+app = celery.Celery("benchmark", broker=os.environ["BENCH_REDIS"])
 app.conf.update(
     task_ignore_result=True,
     task_acks_late="BENCH_ACKS_EARLY" not in os.environ,
     worker_prefetch_multiplier=128 if harness.SHORT else 1,
     worker_hijack_root_logger=False,
-    CELERY_DB_REUSE_MAX=1000,
 )
+if os.environ.get("BENCH_CONN_MAX_AGE") != "0":  # this keeps connections, whatever Django's settings say
+    app.conf.update(CELERY_DB_REUSE_MAX=1000)
 if harness.WORKLOAD == "W16":  # a chord needs the results
     app.conf.update(result_backend=os.environ["BENCH_REDIS"], task_ignore_result=False)
     app.set_default()
