@@ -54,9 +54,9 @@ PEERS: tuple[Contender, ...] = (
         remaining=_unacknowledged,
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
         "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
-        "W16: results in Redis; W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000; "
-        "W28: as in W19, with prefork and prefetch 1; W29: 10 threads, prefetch 1, autoretry_for, retry_backoff with "
-        "jitter, 20 attempts",
+        "W16: results in Redis; W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000, "
+        "unless the row says otherwise; W28: as in W19, with prefork and prefetch 1; W29: 10 threads, prefetch 1, "
+        "autoretry_for, retry_backoff with jitter, 20 attempts",
         needs_redis=True,
         slow=0.2,
     ),

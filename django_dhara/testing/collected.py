@@ -54,11 +54,9 @@ def take_rows(calls: list[KeptCall], max_bytes: int, queues: Collection[str] | N
     return rows
 
 
-def insert_tasks(
-    backend: Backend, execute: sql.Execute, queues: Collection[str] | None, ahead: timedelta
-) -> list[StartedTask]:
+def insert_tasks(backend: Backend, queues: Collection[str] | None, ahead: timedelta) -> list[StartedTask]:
     """Like `take_rows()`, in the database. This also starts the groups of other queues that are full or due now."""
-    options, tasks = backend.settings, []
+    options, execute, tasks = backend.settings, sql.on(backend.settings.database), []
     if not execute("SELECT true FROM dhara_collected LIMIT 1", {}):
         return []
     calls = CollectedCall.objects.using(options.database).filter(backend=backend.alias, due_at__lte=Now() + ahead)

@@ -233,7 +233,7 @@ class Memory:
     def set_aside(self, id_: UUID) -> None:
         self._set_aside.add(id_)
 
-    def put_back(self) -> None:
+    def end(self) -> None:
         self._set_aside.clear()
 
     def follow(self, run: Run) -> None:

@@ -92,7 +92,7 @@ class DatabaseStore:
         return claim
 
     def take_collected(self, ahead: timedelta) -> bool:
-        tasks = insert_tasks(self._backend, self._execute, self._queues, ahead)
+        tasks = insert_tasks(self._backend, self._queues, ahead)
         for call in scheduled_task_signals(type(self._backend), self._database, tasks) if tasks else ():
             call()
         return bool(tasks)
@@ -147,7 +147,7 @@ class DatabaseStore:
         self._set_aside.add(id_)
         self._queued_tasks().filter(id=id_).update(run_at=F("run_at") + ASIDE)
 
-    def put_back(self) -> None:
+    def end(self) -> None:
         if self._set_aside:
             Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
         self._execute.end()

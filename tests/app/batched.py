@@ -43,12 +43,11 @@ def record(path, name):
     frame = sys._getframe()
     while frame.f_code.co_name != "_run_batch":
         frame = frame.f_back
-    claims = frame.f_locals["claims"]
-    claim = claims[-1 - len(frame.f_locals["runs"])]
-    before = claims.index(claim)
+    after = len(frame.f_locals["runs"])
+    before = len(frame.f_locals["claims"]) - after - 1
     line = {"name": name, "pid": os.getpid(), "batch": frame.f_locals["start_until"]}
     with Path(path).open("a") as file:
-        file.write(json.dumps({**line, "before": before, "after": len(claims) - before - 1}) + "\n")
+        file.write(json.dumps({**line, "before": before, "after": after}) + "\n")
 
 
 def wait_for(path):

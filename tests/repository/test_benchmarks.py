@@ -395,6 +395,20 @@ def test_the_terminal_shows_ratios_and_every_target(section):
     assert "beside the peer 1.23 x peer ≥ 0.9 x met ≥ 1.2 x met" in shown
 
 
+def test_the_median_of_the_rounds_ratios_is_judged_and_each_one_is_shown(section):
+    rounds = [{"ours": {"rate": ours}, "peer": {"rate": peer}} for ours, peer in [(2, 1), (3, 3), (9, 5)]]
+    assert judge(Target("ours", "rate", 1.8, of=("peer",)), rounds[1], [*rounds, {}]).ratio == 1.8
+    section["by_round"] = [{"says": says, "ratios": {"rate": each}} for says, each in [("a", [2, 1.8]), ("b", [])]]
+    assert "| ratio in each round | " in (page := results.render({"W2": section}))
+    assert "| a | 2.00, 1.80 |\n\n" in page
+
+
+def test_later_rounds_of_real_tasks_alternate_and_have_only_the_rows_of_targets():
+    given = arguments.parse(["W19", "--only", "4 processes", "prefork", "--peers", "celery"])
+    first, second, third = (list(steps(WORKLOADS["W19"], given.contenders, given.scale, n)) for n in range(3))
+    assert second[::-1] == third == first[:-1]
+
+
 def test_statements_count_only_what_they_used_between_two_readings():
     idle, meet = usage.Usage("SELECT 1", 9, 900.0, 9), "/* dhara:meet */ SELECT 2"
     before = {1: idle, 2: usage.Usage(meet, 1, 50.0, 10)}
