@@ -55,9 +55,10 @@ def forget(raw: psycopg.Connection[Any]) -> bool:
 
 
 def drop_all(raw: psycopg.Connection[Any]) -> None:
-    """Drop the connection's prepared statements. psycopg only notices that if it is sent like one of them."""
+    """Drop the connection's prepared statements. Older versions of psycopg would not notice a DEALLOCATE ALL."""
     forget(raw)
-    _Cursor(raw).execute("DEALLOCATE ALL", {})
+    with raw.transaction(force_rollback=True):
+        pass  # psycopg drops them after any rollback
 
 
 def is_cached(cursor: psycopg.Cursor[Any]) -> bool:

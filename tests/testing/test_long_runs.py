@@ -8,6 +8,8 @@ from django_dhara import enqueue_many, task
 from django_dhara.database.ownership import Ownership
 from django_dhara.testing import run_all, statements
 
+pytestmark = pytest.mark.oldest
+
 #: Enough tasks for the statements to be prepared.
 MANY = 20
 _PREPARED = "SELECT coalesce(sum(generic_plans), 0), coalesce(sum(custom_plans), 0) FROM pg_prepared_statements"
@@ -84,7 +86,11 @@ def close_connection():
 
 
 @pytest.mark.usefixtures("transactional_db")
-@pytest.mark.parametrize("call", [execute.bind("DISCARD ALL"), close_connection.bind()], ids=["discarded", "closed"])
+@pytest.mark.parametrize(
+    "call",
+    [execute.bind("DISCARD ALL"), execute.bind("DO 'BEGIN DEALLOCATE ALL; END'"), close_connection.bind()],
+    ids=["discarded", "unnoticed", "closed"],
+)
 def test_a_function_may_end_the_session(call):
     enqueue()
     enqueue_many([call])
