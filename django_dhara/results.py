@@ -4,10 +4,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.db import connections
 from django.utils import timezone
@@ -212,22 +214,49 @@ def enqueued_task(task: DjangoTask, **changes: Any) -> DjangoTask:
     return copy_task(task, delay=NoDelay(), **changes) if is_relative else task
 
 
+#: Selects the failed and lost runs of a task, oldest first.
+_HISTORY = """ARRAY(SELECT ARRAY[error_class, traceback, worker_id::text] FROM dhara_attempt
+    WHERE task_id = dhara_task.id ORDER BY id)"""
+#: The payload is read as text and decoded by `payload.decode`. Django would use Python's json module, which fails on
+#: some values that a row from another program may contain.
+_PAYLOAD = "dhara_task.payload::text"
+#: The other columns that `result_from_row` needs, in the order of the model's fields.
+_COLUMNS = (
+    *("id", "backend", "function", "queue", "priority", "idempotency_key", "metadata", "enqueued_at", "run_at"),
+    *("failures", "lost", "state", "worker_id", "result", "progress", "started_at", "attempted_at", "finished_at"),
+    "reason",
+)
+_SELECT_ONE = (
+    f"/* dhara:result */ SELECT {_PAYLOAD}, {_HISTORY}, {', '.join(_COLUMNS)} FROM dhara_task WHERE id = %(id)s"
+)
+
+
 def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator[tuple[models.Task, TaskResult]]:
     """Read tasks and their results in one statement. See `result_from_row` for `imports`."""
-    from django.contrib.postgres.expressions import ArraySubquery
-    from django.db.models import OuterRef, TextField
-    from django.db.models.functions import Cast, JSONObject
+    from django.db.models import Field
+    from django.db.models.expressions import RawSQL
 
+    columns = {"text": RawSQL(_PAYLOAD, (), Field()), "history": RawSQL(_HISTORY, (), Field())}  # noqa: S611
+    with sql.explain_setup_errors(rows.db):
+        task_rows: list[Any] = list(rows.annotate(**columns).defer("payload"))
+    return ((row, _to_result(row, row.text, row.history, imports=imports)) for row in task_rows)
+
+
+def read_result(database: str, id_: UUID) -> TaskResult | None:
+    """Read one task. This is raw SQL, because compiling a queryset takes several times as long as running it."""
+    from django_dhara.models import Task as Row
+
+    for text, history, *values in sql.on(database)(_SELECT_ONE, {"id": id_}):
+        row = Row.from_db(database, _COLUMNS, values)
+        for name in ("metadata", "result", "progress"):
+            setattr(row, name, (value := getattr(row, name)) and json.loads(value))
+        return _to_result(row, text, history, imports=True)
+    return None
+
+
+def _to_result(row: models.Task, text: str, history: list[list[str]], *, imports: bool) -> TaskResult:
     from django_dhara.models import Attempt
 
-    attempts = Attempt.objects.filter(task_id=OuterRef("id")).order_by("id")
-    history = attempts.values(json=JSONObject(error_class="error_class", traceback="traceback", worker_id="worker_id"))
-    # The payload is read as text and decoded by `payload.decode`. Django would use Python's json module, which fails on
-    # some values that a row from another program may contain.
-    queryset: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
-    with sql.explain_setup_errors(rows.db):
-        task_rows = list(queryset)
-    for row in task_rows:
-        runs = [Attempt(**run) for run in row.history]
-        call = payload.read(row.text)
-        yield row, result_from_row(row, runs, call.args, call.kwargs, imports=imports, types=call.types)
+    runs = [Attempt(error_class=path, traceback=traceback, worker_id=worker) for path, traceback, worker in history]
+    call = payload.read(text)
+    return result_from_row(row, runs, call.args, call.kwargs, imports=imports, types=call.types)

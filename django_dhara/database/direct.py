@@ -5,8 +5,9 @@ For a statement such as the one that completes an atomic task, the cursor would 
 
 from __future__ import annotations
 
+import selectors
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, TypeVar
 
 import psycopg
@@ -16,6 +17,8 @@ from django_dhara.database.prepared import number_parameters
 from django_dhara.telemetry.optimizations import expect, is_usable
 
 Wrapper = TypeVar("Wrapper", bound=Callable[..., Any])
+#: For a single socket, this is faster than the default selector. Windows has no poll().
+_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 #: A list, because a project's wrappers may not be hashable.
 _bypassed: list[Callable[..., Any]] = []
@@ -54,6 +57,32 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         tuple((result.get_value(row, column) or b"").decode(encoding) for column in columns)
         for row in range(result.ntuples)
     ]
+
+
+def peek(connection: Any, statement: str, seconds: float) -> str | None:
+    """Return a query's first value. Return None if it has none or fails, or if the connection is not open and idle.
+
+    Raises:
+        TimeoutError: the server has not responded in time. The connection is closed, and Django opens another one.
+    """
+    raw, value = connection.connection, None
+    is_open = isinstance(raw, psycopg.Connection) and connection.autocommit
+    if not is_open or raw.pgconn.transaction_status != TransactionStatus.IDLE:
+        return None
+    try:
+        with suppress(psycopg.OperationalError), raw.lock, _Selector() as selector:
+            selector.register(raw.pgconn.socket, selectors.EVENT_READ)
+            raw.pgconn.send_query(statement.encode())
+            while raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+                if raw.pgconn.is_busy() and not selector.select(seconds):
+                    raise TimeoutError(f"no response within {seconds:g} s")
+                raw.pgconn.consume_input()
+                while not raw.pgconn.is_busy() and (result := raw.pgconn.get_result()):
+                    value = result.get_value(0, 0) if result.ntuples else value
+    finally:
+        if raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+            connection.close()
+    return value.decode() if value else None
 
 
 def _probe(connection: Any, raw: psycopg.Connection[Any]) -> None:

@@ -248,6 +248,21 @@ def _set_local(alias: str, settings: Mapping[str, str], timeout: str) -> dict[st
     return dict(zip(settings, row, strict=False))
 
 
+#: For more tasks than this, the server may overestimate a statement enough to compile it, which takes up to a second.
+JIT_ROWS = 10
+
+
+@contextmanager
+def without_jit(alias: str) -> Iterator[None]:
+    """Open an atomic block, without a savepoint, in which the server does not compile statements."""
+    is_nested = not transaction.get_autocommit(using=alias)
+    with transaction.atomic(using=alias, savepoint=False):
+        previous_values = _set_local(alias, {"jit": "off"}, "")
+        yield
+        if is_nested:
+            _set_local(alias, previous_values, "")
+
+
 T = TypeVar("T")
 
 #: The default number of rows per statement.

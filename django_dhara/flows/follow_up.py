@@ -33,6 +33,9 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
     advance = Advance(ended, waiters)
     if advance or parts:
         advance.break_cycles(sql.on(database), list(parts))
+        if len(advance.waiters) > sql.JIT_ROWS:
+            with sql.without_jit(database):
+                advance.decided += advance.step(sql.on(database))
         decided_tasks = advance.run(sql.on(database), FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided_tasks if not task.reason}:
             wake(database, alias, queue)

@@ -47,18 +47,19 @@ class Waiter(NamedTuple):
 def cover_groups(database: str, rows: Sequence[Row]) -> None:
     """Make each failure handler of a chain or a batch wait for all tasks of that group, and not only for its end."""
     execute = sql.on(database)
-    members: dict[str, After] = {}  # all handlers of a group share one set
+    handlers = [row for row in rows if row.awaits == "dead"]
+    upstreams = {(row.after or After(), row.inputs) for row in handlers}
+    ends = find_ends(execute, (id_ for after, inputs in upstreams for id_ in (*after.ids(), *inputs)))
+    members: dict[str, After] = {}
+    for group in read_groups(execute, ends).values():  # all handlers of a group share one set
+        members |= dict.fromkeys(map(str, group.ends), after_from_ids(map(str, group.members)))
 
     @cache
     def widen(after: After, inputs: tuple[str, ...]) -> After:
-        ends = find_ends(execute, [*after.ids(), *inputs])
-        groups = read_groups(execute, {name: ids for name, ids in ends.items() if name not in members})
-        members.update({name: after_from_ids(map(str, group.members)) for name, group in groups.items()})
-        return to_after([after, *(members[name] for name in ends)])
+        return to_after([after, *dict.fromkeys(members[id_] for id_ in (*after.ids(), *inputs) if id_ in members)])
 
-    for row in rows:
-        if row.awaits == "dead":
-            row.after = widen(row.after or After(), row.inputs)
+    for row in handlers:
+        row.after = widen(row.after or After(), row.inputs)
 
 
 def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:

@@ -254,30 +254,8 @@ HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {COPY_KEY.format(task="dhara_task")})"""
 
 
-def cancel(execute: Execute, id_: UUID) -> CancelAnswer | None:
-    """Cancel a pending or held task, or ask a running one to stop. Return None if the task does not exist."""
-    tally = cancel_all(execute, [id_], wait=True)
-    result: Any = next(iter(tally.changed), "finished")
-    return None if tally.missing else result
-
-
-def revive(execute: Execute, id_: UUID) -> bool | None:
-    """Make a dead or canceled task pending or held again, and reset its counters.
-
-    Return False if the task is in another state, and None if it does not exist.
-    """
-    tally = revive_all(execute, [id_], wait=True)
-    return None if tally.missing else bool(tally.changed)
-
-
-def run_now(execute: Execute, id_: UUID) -> bool | None:
-    """Make a waiting task due now. Return False if it was not scheduled for later, and None if it does not exist."""
-    tally = run_now_all(execute, [id_], wait=True)
-    return None if tally.missing else bool(tally.changed)
-
-
 def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False, mark: str | None = None) -> ChangeResult:
-    """Like `cancel`, but for many tasks.
+    """Cancel pending and held tasks, and ask running ones to stop.
 
     Args:
         wait: whether to wait for rows that another transaction has locked; workers lock rows only for a moment.
@@ -289,7 +267,7 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False, mar
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> ChangeResult:
-    """Like `revive`, but for many tasks. See `cancel_all` for `wait`.
+    """Make dead and canceled tasks pending or held again, and reset their counters. See `cancel_all` for `wait`.
 
     If a task is revived together with one of its dependencies, it goes back to waiting on that dependency. Call this in
     a transaction, so that no worker can claim the task before it is put back on hold.
@@ -305,7 +283,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False, within: float = 0.0) -> ChangeResult:
-    """Like `run_now`, but for many tasks, which become due `within` that many seconds. See `cancel_all` for `wait`."""
+    """Make waiting tasks due now, or `within` that many seconds. See `cancel_all` for `wait`."""
     return _apply_change(execute, _RUN_NOW, list(ids), _IS_SCHEDULED, wait=wait, within=within)
 
 

@@ -175,7 +175,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     def wait(self, timeout: float | timedelta | None = None) -> R:
         """Wait until the task and its subtasks have ended, refresh this result, and return the task's return value.
 
-        It uses a separate database connection while it waits.
+        If it has to wait, it uses a separate database connection.
 
         Args:
             timeout: in seconds, or a timedelta. None waits without a limit.
@@ -202,7 +202,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
         """Return a watcher for the task, and a flag that is True if the task is already known to have ended."""
         watch = backend_of(self.task).watch(self.id, _timeout_to_seconds(timeout))
         if not watch.is_in_transaction:
-            return watch, False
+            return watch, watch.is_over()
         self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
         part = watch.find_obstacle(self.state)
         return watch, part.has_failed if part else self.is_finished

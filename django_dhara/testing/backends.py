@@ -418,6 +418,9 @@ class _Watch:
     entry: Entry
     is_in_transaction = False
 
+    def is_over(self) -> bool:
+        return False
+
     def wait(self) -> None:
         part = self.find_obstacle(self.entry.state)
         if (part or self.entry).state not in FINAL:

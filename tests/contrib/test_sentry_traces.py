@@ -67,7 +67,7 @@ def test_a_run_is_not_traced_if_its_request_was_not(settings):
 def test_outside_a_request_an_enqueue_takes_the_fast_path_and_each_run_has_its_own_trace(settings, monkeypatch):
     with tracing_to_memory(settings) as received:
         enqueue_many(tasks.add.bind(number) for number in range(2))
-        monkeypatch.delattr(general, "_insert_and_announce")
+        monkeypatch.delattr(general, "insert_and_announce")
         tasks.add.enqueue(1)
         run_all()
     assert len({run.trace for run in received.spans("queue.process")}) == 3

@@ -66,7 +66,6 @@ from django_dhara.errors import (
     PayloadTypeError,
 )
 from django_dhara.models import Task
-from django_dhara.operate import transitions
 from django_dhara.pruning import old_tasks
 from django_dhara.signals import task_committed
 from django_dhara.states import State
@@ -79,7 +78,7 @@ from tests.app.tasks import add
 from tests.support.polling import TIMEOUT, until
 from tests.support.rows import a_task, ago, an_attempt, fresh
 from tests.support.sessions import wait
-from tests.support.verbs import look_then_insert
+from tests.support.verbs import cancel_task, look_then_insert
 
 pytestmark = pytest.mark.postgresql
 
@@ -587,7 +586,7 @@ def test_a_key_belongs_to_its_function(db):
 
 def test_a_key_is_free_again_once_its_task_is_pruned(db):
     first = keyed("k").enqueue(1)
-    transitions.cancel(sql.on("default"), UUID(first.id))
+    cancel_task(sql.on("default"), UUID(first.id))
     with pytest.raises(KeyCanceled):
         keyed("k").enqueue(1)
     Task.objects.update(finished_at=ago(100))
@@ -715,7 +714,7 @@ def test_a_racer_learns_the_state_that_was_committed_while_it_waited(callers, se
         first = keyed("k").enqueue(1)
         future = second.start(keyed("k").enqueue, 1)
         assert not wait(future, second, watcher)
-        assert transitions.cancel(sql.on("default"), UUID(first.id)) == "canceled"
+        assert cancel_task(sql.on("default"), UUID(first.id)) == "canceled"
     with pytest.raises(KeyCanceled, match=f"{first.id}, which is CANCELED"):
         future.result(TIMEOUT)
 

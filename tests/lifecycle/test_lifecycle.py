@@ -36,7 +36,7 @@ from tests.support.rows import (
 )
 from tests.support.sessions import at_once
 from tests.support.verbs import ALL_VERBS as VERBS
-from tests.support.verbs import DOES_SOMETHING, rescue, settle
+from tests.support.verbs import DOES_SOMETHING, cancel_task, rescue, revive_task, run_now_task, settle
 
 pytestmark = pytest.mark.postgresql
 
@@ -361,7 +361,7 @@ def test_a_checkpoint_is_kept_across_attempts(run, verb):
 @pytest.mark.oldest
 def test_a_pending_task_is_canceled_and_never_claimed(run):
     task = a_task()
-    assert transitions.cancel(run, task.id) == "canceled"
+    assert cancel_task(run, task.id) == "canceled"
     assert claim(run).claims == []
     assert fresh(task).cancel_requested_at is not None
     assert not Command.objects.exists()
@@ -369,7 +369,7 @@ def test_a_pending_task_is_canceled_and_never_claimed(run):
 
 def test_a_running_task_is_asked_to_stop_through_its_worker(run):
     task = a_task(State.RUNNING, lease=6)
-    assert transitions.cancel(run, task.id) == "requested"
+    assert cancel_task(run, task.id) == "requested"
     assert (fresh(task).state, fresh(task).lease) == (State.RUNNING, 6)
     command = Command.objects.get()
     assert (command.worker_id, command.verb) == (WORKER, "CANCEL")
@@ -379,14 +379,14 @@ def test_a_running_task_is_asked_to_stop_through_its_worker(run):
 def test_a_second_cancel_does_not_move_the_time_of_the_first(run):
     task = a_task(State.RUNNING, cancel_requested_at=ago(50))
     before = fresh(task).cancel_requested_at
-    assert transitions.cancel(run, task.id) == "requested"
+    assert cancel_task(run, task.id) == "requested"
     assert fresh(task).cancel_requested_at == before
 
 
 @pytest.mark.parametrize("state", FINAL)
 def test_cancel_of_a_finished_task_returns_finished(run, state):
     task = a_task(state)
-    assert transitions.cancel(run, task.id) == "finished"
+    assert cancel_task(run, task.id) == "finished"
 
 
 @pytest.mark.oldest
@@ -396,7 +396,7 @@ def test_a_revived_task_has_new_budgets_and_its_old_history(run, state):
     task = a_task(state, lease=5, started_at=ago(90), checkpoint="here", progress=0.5, **spent)
     an_attempt(task)
     before = fresh(task)
-    assert transitions.revive(run, task.id) is True
+    assert revive_task(run, task.id) is True
     after = fresh(task)
     assert [after.failures, after.lost, after.interrupted, after.snoozed] == [0, 0, 0, 0]
     assert (after.cancel_requested_at, after.finished_at, after.progress) == (None, None, None)
@@ -409,7 +409,7 @@ def test_a_revived_task_has_new_budgets_and_its_old_history(run, state):
 def test_a_revived_task_counts_its_attempts_from_one_and_appends_to_its_history(run):
     task = a_task(State.DEAD, failures=3, max_attempts=3)
     an_attempt(task, number=3)
-    transitions.revive(run, task.id)
+    revive_task(run, task.id)
     [claimed] = claim(run).claims
     assert claimed.attempt == 1
     lifecycle.settle(run, WORKER, [Ending(task.id, claimed.lease, OUTCOMES["fail"], 1.0)], max_interrupted=3)
@@ -418,14 +418,14 @@ def test_a_revived_task_counts_its_attempts_from_one_and_appends_to_its_history(
 
 @pytest.mark.parametrize("state", [State.PENDING, State.RUNNING, State.COMPLETED])
 def test_only_dead_or_canceled_tasks_can_be_revived(run, state):
-    assert transitions.revive(run, a_task(state).id) is False
+    assert revive_task(run, a_task(state).id) is False
 
 
 def test_a_scheduled_task_can_be_run_now(run):
     task = a_task(run_at=ahead(500))
-    assert transitions.run_now(run, task.id) is True
+    assert run_now_task(run, task.id) is True
     assert ids(claim(run).claims) == [task.id]
-    assert transitions.run_now(run, task.id) is False
+    assert run_now_task(run, task.id) is False
 
 
 def counts(tally):
@@ -1050,9 +1050,9 @@ def test_full_lifecycle_works_on_a_worker_session(sessions):
     assert rescue(run, task)[0].state == State.PENDING
     claim(run)
     assert settle("fail", run, fresh(task)) == SettleResult(State.DEAD)
-    assert transitions.revive(run, task.id) is True
+    assert revive_task(run, task.id) is True
     claim(run)
-    assert transitions.cancel(run, task.id) == "requested"
+    assert cancel_task(run, task.id) == "requested"
     assert [order.verb for order in claim(run, limit=0).orders] == ["CANCEL"]
     assert settle("fail", run, fresh(task)) == SettleResult(State.CANCELED)
     assert Attempt.objects.filter(task_id=task.id).count() == 4
@@ -1070,7 +1070,7 @@ def test_interruption_within_the_limit_records_no_error(run):
 def test_a_running_task_that_is_canceled_twice_gets_one_command(run):
     task = a_task()
     claim(run)
-    assert [transitions.cancel(run, task.id) for _ in range(2)] == ["requested", "requested"]
+    assert [cancel_task(run, task.id) for _ in range(2)] == ["requested", "requested"]
     assert Command.objects.count() == 1
 
 

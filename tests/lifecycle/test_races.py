@@ -20,7 +20,7 @@ from django_dhara.states import TRANSITIONS, State
 from tests.support.polling import TIMEOUT
 from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, an_attempt, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
-from tests.support.verbs import VERBS, claim, prune, renew, rescue, settle
+from tests.support.verbs import VERBS, cancel_task, claim, prune, renew, rescue, revive_task, run_now_task, settle
 
 pytestmark = pytest.mark.postgresql
 
@@ -85,7 +85,7 @@ def test_failure_after_a_cancel_is_not_retried(sessions):
     operator, worker, watcher = sessions(3)
     task = a_task(State.RUNNING)
     operator.begin()
-    assert transitions.cancel(operator.execute, task.id) == "requested"
+    assert cancel_task(operator.execute, task.id) == "requested"
     assert at_once(worker, watcher, lambda execute: settle("fail", execute, task)) == SettleResult(None, refused=False)
     operator.end()
     assert settle("fail", worker.execute, task) == SettleResult(State.CANCELED)
@@ -97,7 +97,7 @@ def test_cancel_waits_for_a_concurrent_settle_and_reports_the_result(sessions):
         task = a_task(State.RUNNING)
         worker.begin()
         settle("complete", worker.execute, task)
-        future = operator.start(lambda execute, id_=task.id: transitions.cancel(execute, id_))
+        future = operator.start(lambda execute, id_=task.id: cancel_task(execute, id_))
         assert not wait(future, operator, watcher)
         worker.end(how)
         assert (future.result(), fresh(task).state) == (answer, state)
@@ -434,7 +434,7 @@ class Player:
     def operate(self):
         some = self.dice.sample(self.ids, 5)
         self.dice.choice(MANY)(self.execute, some)
-        self.dice.choice((transitions.cancel, transitions.revive, transitions.run_now))(self.execute, some[0])
+        self.dice.choice((cancel_task, revive_task, run_now_task))(self.execute, some[0])
 
 
 def test_random_concurrent_operations_make_only_valid_transitions_and_never_deadlock(sessions, changes):

@@ -20,13 +20,12 @@ from django_dhara.encoding.ids import new_worker_id
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.maintenance.pruner import Pruner, get_retention_periods, prune
 from django_dhara.models import Attempt, Command, Minute, Task
-from django_dhara.operate import transitions
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from django_dhara.worker.claims import ClaimCoordinator
 from tests.support.polling import TIMEOUT, until
 from tests.support.rows import a_task, an_attempt
-from tests.support.verbs import claim
+from tests.support.verbs import cancel_task, claim
 
 pytestmark = pytest.mark.slow
 
@@ -198,7 +197,7 @@ def test_ids_and_lease_numbers_can_exceed_31_bits(commits):  # F13
             cursor.execute(f"ALTER SEQUENCE {table}_id_seq RESTART WITH {beyond}")
     task = a_task(State.RUNNING, lease=beyond)
     assert an_attempt(task).id == beyond
-    assert transitions.cancel(sql.on("default"), task.id) == "requested"
+    assert cancel_task(sql.on("default"), task.id) == "requested"
     assert Command.objects.get().id == beyond
     recorder = stats.Recorder(uuid4())
     recorder.add(stats.Event("default", "default", "tests.app.tasks.add", "completed", 1.0, 1.0))

@@ -15,13 +15,13 @@ from django_dhara.database import prepared, sql
 from django_dhara.errors import Discard, Retry, Snooze
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Attempt, Task
-from django_dhara.operate import transitions
 from django_dhara.states import State
 from django_dhara.tasks import registry, task
 from django_dhara.worker import Worker
 from tests.app.models import Effect, Note
 from tests.support.polling import TIMEOUT
 from tests.support.rows import OTHER_WORKER
+from tests.support.verbs import cancel_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -158,7 +158,7 @@ def test_a_success_after_a_cancel_request_is_completed(set_hook):
 
     def cancel_elsewhere():
         def cancel():
-            answers.append(transitions.cancel(sql.on("default"), Task.objects.get().id))
+            answers.append(cancel_task(sql.on("default"), Task.objects.get().id))
             connections.close_all()
 
         thread = threading.Thread(target=cancel)

@@ -93,15 +93,33 @@ def _one(verb, execute, task, **arguments):
     return None if tally.missing else bool(tally.changed)
 
 
+def _change(function, execute, id_):
+    return function(execute, [id_], wait=True)
+
+
+def cancel_task(execute, id_):
+    """Cancel one task without its job. Like the next two functions, return None if it does not exist."""
+    tally = _change(transitions.cancel_all, execute, id_)
+    return None if tally.missing else next(iter(tally.changed), "finished")
+
+
+def revive_task(execute, id_):
+    return None if (tally := _change(transitions.revive_all, execute, id_)).missing else bool(tally.changed)
+
+
+def run_now_task(execute, id_):
+    return None if (tally := _change(transitions.run_now_all, execute, id_)).missing else bool(tally.changed)
+
+
 VERBS = {
     "claim": claim,
     **{verb: partial(settle, verb) for verb in OUTCOMES},
     "rescue": rescue,
-    "cancel": lambda execute, task: transitions.cancel(execute, task.id),
-    "revive": lambda execute, task: transitions.revive(execute, task.id),
+    "cancel": lambda execute, task: cancel_task(execute, task.id),
+    "revive": lambda execute, task: revive_task(execute, task.id),
     "renew": renew,
     "report": report,
-    "run now": lambda execute, task: transitions.run_now(execute, task.id),
+    "run now": lambda execute, task: run_now_task(execute, task.id),
     **{
         name: partial(_one, f"{name.replace('put off', 'snooze').replace(' ', '_')}_all", **place)
         for name, place in PLACES.items()

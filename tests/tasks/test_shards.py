@@ -292,6 +292,7 @@ def test_operations_find_the_shard_of_a_task(given):
     assert make_grant(given(result))[0].backend == "us"
     assert dhara.send(given(result), "paid") == "sent"
     assert dhara.cancel([given(work.enqueue("eu:a")), given(result), uuid4()]) == ["canceled", "canceled", "finished"]
+    assert dhara.revive([given(result), uuid4()]) == [True, False]
 
 
 def test_a_message_finds_its_task_by_key_unless_several_shards_have_the_key():

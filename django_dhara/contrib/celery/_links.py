@@ -8,6 +8,7 @@ enqueued with `when="dead"`, and that task calls the errback.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from inspect import Parameter, ismethod
@@ -58,11 +59,12 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
     callbacks, errbacks = (_to_signatures(options.get(name)) for name in ("link", "link_error"))
     if not (callbacks or errbacks):
         return _sending.send(task, args, kwargs, options)
-    with _lookup.get_backend().atomic():
+    with nullcontext() if own_position.batch else _lookup.get_backend().atomic():
         result = _sending.send(task, args, kwargs, options)
+        start = _sending.FlowPosition(batch=own_position.batch)
         for callback in callbacks:
-            callback.enqueue(_sending.FlowPosition().following(result, "callbacks"))
-        row, position = native_result_of(result), _sending.FlowPosition().following(result, "errbacks")
+            callback.enqueue(start.following(result, "callbacks"))
+        row, position = native_result_of(result), start.following(result, "errbacks")
         for errback in errbacks:
             relay = _loading.task_named(ERRBACK).si(errback, row.id)
             # The relay inherits the schema from `position`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from django_dhara.models import TaskQuerySet
     from django_dhara.results import TaskResult
 
+#: The maximum number of tasks to read in one statement.
+MAX_READ = 1000
 #: The function is the first column of the keys' index. It is read from there, since this process may not know the task.
 _HAS_KEYED_FUNCTION = f"""function = ANY (ARRAY(
     WITH RECURSIVE {skip_scan("keyed", "dhara_task", "function", "idempotency_key IS NOT NULL")}
@@ -83,13 +85,38 @@ def make_idempotency_key(task_id: object) -> str:
 
 def find(task_id: object) -> TaskResult | None:
     """Return the task with this Celery id. Once a task has ended, a later call may have taken over its id."""
+    return find_each([task_id])[0]
+
+
+def find_each(task_ids: Collection[object]) -> list[TaskResult | None]:
+    """Like `find()`, but for many ids in one statement."""
     if uses_database():
-        oldest_first = sorted(_read([task_id]), key=lambda pair: pair[0].id)
-        found = {row.idempotency_key == make_idempotency_key(task_id): result for row, result in oldest_first}
-        own, successor = found.get(False), found.get(True)
+        oldest_first = sorted(_read(task_ids), key=lambda pair: pair[0].id)
+        by_id = {row.id: result for row, result in oldest_first}
+        by_key = {row.idempotency_key: result for row, result in oldest_first}
+        found = [(by_id.get(_to_uuid(id_)), by_key.get(make_idempotency_key(id_))) for id_ in task_ids]
     else:
-        own, successor = find_row(task_id), next((find_row(row.id) for row in _find_by_custom_id(task_id)), None)
-    return own if own and not own.is_finished else successor or own
+        successors = (next((find_row(row.id) for row in _find_by_custom_ids([id_])), None) for id_ in task_ids)
+        found = [*zip(map(find_row, task_ids), successors, strict=True)]
+    return [own if own and not own.is_finished else successor or own for own, successor in found]
+
+
+class ReadAhead:
+    """Finds the tasks of a list that is visited in order, by reading the following ones in the same statement."""
+
+    def __init__(self, task_ids: Sequence[object]) -> None:
+        self._task_ids, self._start = task_ids, -MAX_READ
+        self._found: dict[int, TaskResult | None] = {}
+
+    def find(self, index: int) -> TaskResult | None:
+        """A caller that asks again is waiting for the task, so the other tasks are out of date too.
+
+        The number of tasks to read follows the caller's progress, so that frequent waits do not reread the whole list.
+        """
+        if index not in self._found:
+            size = min(max(index - self._start, 1) * 10, MAX_READ)
+            self._found, self._start = dict(enumerate(find_each(self._task_ids[index : index + size]), index)), index
+        return self._found.pop(index)
 
 
 def find_row(id_: object) -> TaskResult | None:
@@ -98,12 +125,12 @@ def find_row(id_: object) -> TaskResult | None:
     return None
 
 
-def release_task_id(task_id: object) -> None:
-    """Allow a custom task id to be reused, as Celery does, unless the task with that id is still queued."""
+def release_task_ids(task_ids: Iterable[object]) -> None:
+    """Allow custom task ids to be reused, as Celery does, except those of tasks that are still queued."""
     if uses_database():
-        _find_by_custom_id(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
+        _find_by_custom_ids(task_ids).exclude(state__in=QUEUED).update(idempotency_key=None)
         return
-    for entry in _find_by_custom_id(task_id):
+    for entry in _find_by_custom_ids(task_ids):
         if entry.state not in QUEUED:
             entry.claim.idempotency_key = None
 
@@ -119,12 +146,15 @@ def _read(task_ids: Collection[object]) -> Iterator[tuple[Row, TaskResult]]:
     """Read the tasks in one statement, because status pages do this for each attribute of a result."""
     from django_dhara.results import read_results
 
-    row_ids = []
-    for task_id in task_ids:
-        with suppress(ValueError):
-            row_ids.append(UUID(str(task_id)))
+    row_ids = [*filter(None, map(_to_uuid, task_ids))]
     has_id = RawSQL(_HAS_CELERY_ID, (row_ids, [*map(make_idempotency_key, task_ids)]), BooleanField())  # noqa: S611
     return read_results(task_queryset().filter(has_id))
+
+
+def _to_uuid(task_id: object) -> Any:
+    with suppress(ValueError):
+        return UUID(str(task_id))
+    return None
 
 
 def has_started(result: TaskResult) -> bool:
@@ -161,15 +191,16 @@ def clear_reasons(ids: Collection[Any]) -> None:
         entry.reason = None
 
 
-def delete(result: TaskResult) -> None:
-    """Delete a finished task, unless another task needs it. The test backends keep all tasks for their assertions."""
-    if uses_database():
+def delete(ids: Sequence[UUID]) -> None:
+    """Delete finished tasks, except those that other tasks need. The test backends keep all for their assertions."""
+    if ids and uses_database():
         from django_dhara.models import Link
 
-        database, id_ = get_backend(result.backend).settings.database, UUID(result.id)
-        Link.objects.using(database).filter(upstream_id=id_, kind=Link.Kind.WATCH).delete()  # `get()` may leave one
+        database = get_backend().settings.database
+        Link.objects.using(database).filter(upstream_id__in=ids, kind=Link.Kind.WATCH).delete()  # `get()` may leave one
         # Waiting for a row in a transaction that may hold other locks could deadlock.
-        tasks.change("delete", [id_], database=database, wait=not connections[database].in_atomic_block)
+        change = tasks.change if connections[database].in_atomic_block else tasks.change_each
+        change("delete", ids, database=database)
 
 
 def is_waiting_for_lock(task: str) -> bool:
@@ -185,12 +216,12 @@ def was_terminated(task: str) -> bool:
     return uses_database() and task_queryset().filter(was_running, id=task).exists()
 
 
-def _find_by_custom_id(task_id: object) -> Any:
-    key = make_idempotency_key(task_id)
+def _find_by_custom_ids(task_ids: Iterable[object]) -> Any:
+    keys = {*map(make_idempotency_key, task_ids)}
     if not uses_database():
-        return [entry for entry in memory_store().entries if entry.claim.idempotency_key == key]
+        return [entry for entry in memory_store().entries if entry.claim.idempotency_key in keys]
     has_keyed_function = RawSQL(_HAS_KEYED_FUNCTION, (), BooleanField())  # noqa: S611
-    return task_queryset().filter(has_keyed_function, idempotency_key=key)
+    return task_queryset().filter(has_keyed_function, idempotency_key__in=keys)
 
 
 def iter_successors(result: TaskResult, *, skip_pruned: bool = False) -> Iterator[TaskResult]:

@@ -238,8 +238,7 @@ def find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
 
     Router functions are called only if `call` is provided. It is a tuple of (args, kwargs, options).
     """
-    routers = task.app.conf.task_routes or ()
-    for router in routers if isinstance(routers, (list, tuple)) else [routers]:
+    for router in as_list(task.app.conf.task_routes or None):
         if isinstance(router, (Mapping, list, tuple)):
             route = _match_route(task.name, dict(router))
         else:
@@ -247,6 +246,11 @@ def find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
         if route:
             return {"queue": route} if isinstance(route, str) else dict(route)
     return {}
+
+
+def has_router(task: Task) -> bool:
+    """Return whether `task_routes` has a function or a class, which can route each call by its arguments."""
+    return not all(isinstance(each, (Mapping, list, tuple)) for each in as_list(task.app.conf.task_routes or None))
 
 
 def _match_route(name: str, routes: Mapping[Any, Any]) -> Any:

@@ -23,14 +23,16 @@ from django_dhara.contrib.celery import (
     _tenants,
     signals,
 )
+from django_dhara.contrib.celery._batch import Batch, warn_if_duplicate
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES, warn
-from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, header_of, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
 from django_dhara.tasks import Task as NativeTask
 from django_dhara.tasks.after import After, When, to_after
+from django_dhara.tasks.definition import copy_task
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -104,6 +106,8 @@ class FlowPosition:
     schema: str | None = None
     #: False if the call waits for another caller's equal task, whose run must not change that schema.
     follows_schema: bool = True
+    #: The batch that collects the call's row, unless the row is inserted at once.
+    batch: Batch | None = None
 
     @property
     def is_required(self) -> bool:
@@ -121,7 +125,7 @@ class FlowPosition:
             parent_id = _metadata.get_celery_id(parent)
             root_id = _metadata.get_section(_metadata.get_metadata(parent), _metadata.REQUEST).get("root_id")
             attributes |= {"parent_id": parent_id, "root_id": root_id or parent_id}
-        header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
+        header, role = (header_of(result), "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self,
             after=after,
@@ -179,6 +183,8 @@ def enqueue_step(
     finally:
         _pending_step.reset(token)
     results = step.results or step.forwarded
+    if results and returned is results[-1]:
+        return returned
     if results and isinstance(returned, AsyncResult) and not isinstance(returned, EagerResult):
         # A call that was put off looks like a duplicate to a lock, but its row shows that it is not one.
         prefers_row |= returned.is_duplicate or (returned.enqueued is None and returned.id == results[-1].id)
@@ -189,7 +195,7 @@ def enqueue_step(
 def was_held_back(result: Any) -> bool:
     """Return whether an override of `apply_async` has neither enqueued nor run anything, and no lock is the reason."""
     if isinstance(result, AsyncResult) and not isinstance(result, EagerResult):
-        return result.enqueued is None and not result.is_duplicate
+        return not (result.get_enqueued or result.is_duplicate)
     return not isinstance(result, EagerResult | GroupResult)
 
 
@@ -241,20 +247,16 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
         warn(f"{problem} {ROUTE_HINT}")
     _warn_about_options(task, options, position)
     options["dhara_using"] = _options.call_options(task, route, options)
+    chosen_id = options.get("task_id")  # an id that is generated for the message cannot be in use
     message = _build_message(task, args, kwargs, options, position) if _publishing.has_receivers() else None
     is_deferred = _is_published_by_worker(task, position)
     if message:
         options["dhara_published_to"] = writers = _publishing.possible_writers(task)
         options["headers"] = message.send_before(lambda name: not is_deferred or name in writers)
     call = _build_call(task, args, kwargs, options, position)
-    enqueued = _enqueue(call, position, options.get("task_id") if "task_id" in raw_options else None)
-    if enqueued.duplicate and "task_id" in options:
-        warn(
-            f"A call of {task.name} with the task_id {options['task_id']!r} is already waiting, so this call adds no "
-            "task, and the waiting one keeps its time and options. Revoke it first, or use another id."
-        )
-    result = AsyncResult(str(options.get("task_id", position.continues or enqueued.id)))
-    result.enqueued, result.is_placed = enqueued, "dhara_place" in raw_options
+    id_, get_enqueued = position.batch.add(call, chosen_id) if position.batch else _enqueue(call, position, chosen_id)
+    result = AsyncResult(str(options.get("task_id", position.continues or id_)))
+    result.get_enqueued, result.is_placed = get_enqueued, "dhara_place" in raw_options
     result.ignored = not result.is_placed and ignores_result(task, options)
     result.schema = _tenants.get_schema(options)
     _add_to_step(task, result)
@@ -263,15 +265,44 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], raw_options
     return result
 
 
-def _enqueue(call: Call, position: FlowPosition, task_id: object) -> TaskResult:
+def _enqueue(call: Call, position: FlowPosition, task_id: object) -> tuple[str, Callable[[], TaskResult]]:
     """Enqueue a call. It takes over `task_id` in the same transaction, so that the id always finds the latest call."""
     backend = _lookup.get_backend()
     needs_transaction = task_id is not None and not connections[backend.settings.database].in_atomic_block
     with backend.atomic() if needs_transaction else nullcontext():
         if task_id is not None:
-            _lookup.release_task_id(task_id)
+            _lookup.release_task_ids([task_id])
         [enqueued] = backend.enqueue_many([call]) if position.part_of is None else position.part_of.add(call)
-    return enqueued
+    if task_id is not None:
+        warn_if_duplicate(enqueued, task_id)
+    return enqueued.id, lambda: enqueued
+
+
+#: Takes the `args`, the `kwargs` and the index of a group's member, and returns its result.
+Repeat = Callable[[Sequence[Any], Mapping[str, Any], int], AsyncResult]
+
+
+def make_repeat(task: Task, first: AsyncResult, inputs: tuple[Any, ...], batch: Batch) -> Repeat | None:
+    """Return a function that adds more members to a group, with the task and the options of the one just added.
+
+    Return None if each call has to go through `send()`, because its arguments can change its options.
+    """
+    if _publishing.has_receivers() or _options.has_router(task):
+        return None
+    native = native_result_of(first).task
+    if native.unique:  # a duplicate has the options of the existing task
+        return None
+    metadata = _options.without_keys(native.metadata, _metadata.ORDER)
+
+    def repeat(args: Sequence[Any], kwargs: Mapping[str, Any], index: int) -> AsyncResult:
+        args, kwargs = _arguments.encode(task, args, kwargs)
+        changes: dict[str, Any] = {_metadata.REQUEST: metadata[_metadata.REQUEST] | {"group_index": index}}
+        if order := _arguments.build_order_note(task, args, kwargs):
+            changes[_metadata.ORDER] = order
+        id_, get_enqueued = batch.add(Call(copy_task(native, metadata=metadata | changes), (*inputs, *args), kwargs))
+        return first.copy_with(id=id_, get_enqueued=get_enqueued)
+
+    return repeat
 
 
 def _is_published_by_worker(task: Task, position: FlowPosition) -> bool:

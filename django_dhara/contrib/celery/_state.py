@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Never
@@ -64,6 +65,18 @@ app_class: Any = None
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())
 #: The requests that are running in this process, by their ids.
 running: dict[str, Context] = {}
+#: The settings that have been read within `cached_settings()`.
+read_settings: ContextVar[dict[Any, Any] | None] = ContextVar("dhara_celery_settings", default=None)
+
+
+@contextmanager
+def cached_settings() -> Iterator[None]:
+    """Read each setting from its source only once in this block. Every call of a task reads about twenty."""
+    token = read_settings.set({})
+    try:
+        yield
+    finally:
+        read_settings.reset(token)
 
 
 def get_current_app() -> Celery:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from datetime import datetime
+from functools import partial
+from itertools import zip_longest
 from math import inf
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 from uuid import UUID
 
 from django_dhara.compat import TaskResultDoesNotExist
@@ -26,12 +28,12 @@ from django_dhara.database.sql import chunks
 from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.states import State
 from django_dhara.tasks import registry
+from django_dhara.tasks.after import After, to_after
 from django_dhara.tasks.calls import to_task_id
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
-    from django_dhara.tasks.after import After
 
 __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result", "result_from_tuple"]
 
@@ -48,8 +50,8 @@ class AsyncResult:
     """The result of a task. Every attribute access reloads the task. If the id is unknown, the state is PENDING."""
 
     TimeoutError = WaitTimeout
-    #: The underlying django_dhara result. It is set only if this object was returned by enqueuing a task.
-    enqueued: TaskResult | None = None
+    #: Returns the value of `enqueued`, which may not be known yet while a flow is being enqueued; see `_batch`.
+    get_enqueued: Callable[[], TaskResult] | None = None
     #: True if the task was enqueued with the `dhara_place` option, which holds its position in a flow.
     is_placed = False
     #: True if a library has dropped the call, and has returned the result of the task that holds its lock.
@@ -63,6 +65,8 @@ class AsyncResult:
 
     #: The task's name, once its state has been read.
     _name: str | None = None
+    #: Finds the task, if a `ResultSet` reads it together with its other members.
+    _find: Callable[[], TaskResult | None] | None = None
 
     @map_keywords(task_id="id", task_name=None)
     def __init__(self, id: str, backend: Any = None, app: Any = None, parent: Any = None) -> None:
@@ -82,7 +86,17 @@ class AsyncResult:
         return hash(str(self))
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"enqueued": None}
+        return vars(self) | {"get_enqueued": None}
+
+    def copy_with(self, **attributes: Any) -> Self:
+        result = object.__new__(type(self))
+        vars(result).update(vars(self), **attributes)
+        return result
+
+    @property
+    def enqueued(self) -> TaskResult | None:
+        """The underlying django_dhara result. It is set only if this object was returned by enqueuing a task."""
+        return self.get_enqueued() if self.get_enqueued else None
 
     @property
     def task_id(self) -> str:
@@ -92,7 +106,7 @@ class AsyncResult:
     @blocking
     def native(self) -> TaskResult | None:
         """The underlying django_dhara result, or None if the task does not exist."""
-        return _lookup.find(self.id)
+        return self._find() if self._find else _lookup.find(self.id)
 
     @property
     def state(self) -> str:
@@ -234,15 +248,12 @@ class AsyncResult:
         """
         revoke_all([self.id], terminate=terminate)
 
-    @blocking
     def forget(self) -> None:
         """Delete the task if it has finished, and the steps before it that have succeeded.
 
         A dead step before it is kept, since its errback may not have run yet.
         """
-        for step_id in self.as_list():
-            if (native := _lookup.find(step_id)) and _can_forget(native, may_have_failed=step_id == self.id):
-                _lookup.delete(native)
+        _forget_all([self])
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the task's state as a dict. This method is private in Celery too, but projects patch it in tests."""
@@ -304,7 +315,7 @@ class AsyncResult:
 @blocking
 def revoke_all(task_ids: Sequence[object], *, terminate: bool) -> None:
     """Revoke many tasks at once, so that workers have little time to start them; see `AsyncResult.revoke`."""
-    for chunk in chunks([*map(_lookup.decode_id, task_ids)], 1000):
+    for chunk in chunks([*map(_lookup.decode_id, task_ids)], _lookup.MAX_READ):
         successors = (_lookup.iter_successors(each, skip_pruned=True) for each in _lookup.find_all(chunk))
         found = [row for each in successors for row in each]
         rows = [row for row in found if not row.is_finished]
@@ -315,6 +326,15 @@ def revoke_all(task_ids: Sequence[object], *, terminate: bool) -> None:
             _lookup.cancel([*map(to_task_id, rows), *later_steps])
         else:
             _lookup.cancel_unstarted([to_task_id(row) for row in rows if not _lookup.has_started(row)])
+
+
+@blocking
+def _forget_all(results: Sequence[AsyncResult]) -> None:
+    """Delete the last steps first, because they may need the steps before them."""
+    for depth, ids in enumerate(zip_longest(*(result.as_list() for result in results))):
+        for chunk in chunks([id_ for id_ in ids if id_ is not None], _lookup.MAX_READ):
+            found = filter(None, _lookup.find_each(chunk))
+            _lookup.delete([to_task_id(each) for each in found if _can_forget(each, may_have_failed=not depth)])
 
 
 def _can_forget(native: TaskResult, *, may_have_failed: bool) -> bool:
@@ -390,7 +410,7 @@ class ResultSet:
             self.results.append(result)
 
     def ready(self) -> bool:
-        return all(member.ready() for member in self)
+        return all(member.ready() for member in self._read_members())
 
     def waiting(self) -> bool:
         return not self.ready()
@@ -399,15 +419,15 @@ class ResultSet:
         return self.completed_count() == len(self)
 
     def failed(self) -> bool:
-        return any(member.failed() for member in self)
+        return any(member.failed() for member in self._read_members())
 
     def completed_count(self) -> int:
-        return sum(member.successful() for member in self)
+        return sum(member.successful() for member in self._read_members())
 
     def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
         """Return the members' values in order; see `AsyncResult.get`. The timeout covers the whole set."""
         deadline = monotonic() + (inf if timeout is None else timeout)
-        return [member.get(max(deadline - monotonic(), 0), propagate, **options) for member in self]
+        return [member.get(max(deadline - monotonic(), 0), propagate, **options) for member in self._read_members()]
 
     join = join_native = get
 
@@ -418,15 +438,24 @@ class ResultSet:
                 member.revoke(terminate=terminate, **delivery)
 
     def forget(self) -> None:
+        _forget_all([member for member in self if type(member) is AsyncResult])
         for member in self:
-            member.forget()
+            if type(member) is not AsyncResult:
+                member.forget()
+
+    def _read_members(self) -> Iterator[Any]:
+        """Yield the members for one pass, in which the plain ones are read together."""
+        members = list(self)
+        reader = _lookup.ReadAhead([member.id if type(member) is AsyncResult else None for member in members])
+        for index, member in enumerate(members):
+            yield member.copy_with(_find=partial(reader.find, index)) if type(member) is AsyncResult else member
 
 
 class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
     save, restore = unsupported_stub("save"), unsupported_stub("restore")
-    #: The tasks of the chord header. If any of them fails, the step after the group fails too.
+    #: The tasks of the groups directly before this one; see `header_of()`.
     header: tuple[After, ...] = ()
 
     @map_keywords(ready_barrier=None)
@@ -509,6 +538,21 @@ def is_track_started_enabled(name: str | None = None) -> bool:
     """Return whether Celery would report STARTED for the task with this name or, without a name, for every task."""
     task = _state.declared.tasks.get(name or "")
     return any(app.conf.task_track_started for app in _state.apps()) or bool(task and task.track_started)
+
+
+def header_of(result: GroupResult) -> tuple[After, ...]:
+    """Return the tasks of the chord header that ends with this group. If any of them fails, the next step fails too."""
+    return *result.header, to_after(list(_iter_native_results(result)))
+
+
+def _iter_native_results(result: GroupResult) -> Iterator[Any]:
+    """Yield the native results of all tasks in a group, including the earlier steps of members that are chains."""
+    for member in result:
+        for step_result in with_parents(member):
+            if isinstance(step_result, GroupResult):
+                yield from _iter_native_results(step_result)
+            elif isinstance(step_result, AsyncResult) and step_result.get_enqueued:
+                yield native_result_of(step_result)
 
 
 def native_result_of(result: object) -> Any:

@@ -17,6 +17,7 @@ from django.apps import apps
 
 from django_dhara.compat import is_callable
 from django_dhara.contrib.celery import _links, _loading, _locks, _lookup, _retries, _state, canvas, result
+from django_dhara.contrib.celery._batch import batchable
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
 from django_dhara.contrib.celery.app.settings import Settings
@@ -209,6 +210,7 @@ class Celery:
         task: BaseTask = type("Foreign", (BaseTask,), {"name": name, "is_foreign": True})()
         return task
 
+    @batchable
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> result.AsyncResult:

@@ -75,6 +75,13 @@ class Settings(MutableMapping[str, Any]):
         _state.declared.changes += 1
 
     def __getitem__(self, key: str) -> Any:
+        if (cache := _state.read_settings.get()) is None:
+            return self._read(key)
+        if (entry := (id(self), key, _state.declared.changes)) not in cache:
+            cache[entry] = self._read(key)
+        return cache[entry]
+
+    def _read(self, key: str) -> Any:
         name = self._normalize_name(key)
         if name in self._changes:
             return self._changes[name]

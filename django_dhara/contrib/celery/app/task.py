@@ -25,6 +25,7 @@ from django_dhara.contrib.celery import (
     result,
     states,
 )
+from django_dhara.contrib.celery._batch import batchable
 from django_dhara.contrib.celery._options import get_setting
 from django_dhara.contrib.celery._request import Context
 from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub, warn
@@ -168,6 +169,7 @@ class Task:
     def delay(self, /, *args: Any, **kwargs: Any) -> result.AsyncResult:
         return self.apply_async(args, kwargs)
 
+    @batchable
     def apply_async(  # noqa: PLR0917 - same parameters as in Celery
         self,
         args: Args = None,

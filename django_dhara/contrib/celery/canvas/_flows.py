@@ -13,13 +13,13 @@ from itertools import count
 from typing import Any, Self
 
 from django_dhara.contrib.celery import _lookup, _options, _state, states
+from django_dhara.contrib.celery._batch import Batch
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._sending import FlowPosition
+from django_dhara.contrib.celery._sending import FlowPosition, Repeat, make_repeat
 from django_dhara.contrib.celery._unmapped import map_keywords, warn
 from django_dhara.contrib.celery.canvas._signature import Signature, item_property, signature
-from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of, with_parents
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, with_parents
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.tasks.after import to_after
 
 _LINK_OPTIONS = ("link", "link_error")
 
@@ -158,10 +158,9 @@ class group(_Flow):  # noqa: N801 - Celery's name
         header = () if place.followers.get("chain") else place.header
         member_position = replace(place, continues=None, followers={}, header=header)
         member_position = replace(member_position, inputs=()) if self.immutable else member_position
-        for index, member in enumerate(self.members()):
-            attributes = {**place.attributes, "group": result.id, "group_index": index}
-            result.results.append(member.enqueue(replace(member_position, attributes=attributes)))
-        result.header = (*place.header, to_after(list(_iter_native_results(result))))
+        attributes = {**place.attributes, "group": result.id}
+        result.results += _enqueue_members(self.members(), replace(member_position, attributes=attributes))
+        result.header = place.header
         return result
 
 
@@ -343,8 +342,28 @@ class chord(chain):  # noqa: N801 - Celery's name
 @blocking
 def enqueue_whole(flow: Signature, place: FlowPosition) -> Any:
     """Enqueue all tasks of a signature in one transaction. `place` is its position in an enclosing flow."""
-    with _lookup.get_backend().atomic():
-        return flow.enqueue(place)
+    with _state.cached_settings(), _lookup.get_backend().atomic():
+        batch = Batch()
+        result = flow.enqueue(place if place.part_of else replace(place, batch=batch))  # `Context.add()` takes calls
+        batch.insert()
+    return result
+
+
+def _enqueue_members(members: list[Signature], place: FlowPosition) -> Iterator[Any]:
+    """Yield the result of each member. Options are translated only once for members that differ only in arguments."""
+    repeats: dict[tuple[Any, ...], tuple[dict[str, Any], Repeat | None]] = {}
+    for index, member in enumerate(members):
+        is_plain = type(member) is Signature and not member.options.keys() & {"task_id", *_LINK_OPTIONS}
+        key = (member.type, member.immutable, repr(member.options)) if is_plain else ()
+        options, repeat = repeats.get(key, (None, None))
+        if repeat and options == member.options:
+            yield repeat(member.args, member.kwargs, index)
+            continue
+        result = member.enqueue(replace(place, attributes={**place.attributes, "group_index": index}))
+        if is_plain and place.batch and member.can_join(place.batch):
+            inputs = () if member.immutable else place.inputs
+            repeats[key] = member.options, make_repeat(member.type, result, inputs, place.batch)
+        yield result
 
 
 def _add_errbacks(step: Signature, errbacks: list[Any]) -> None:
@@ -371,16 +390,6 @@ def _without_empty(steps: list[Signature]) -> list[Signature]:
 def _contains_only_groups(step: Signature) -> bool:
     """Return whether the step consists only of groups. Such a step acts as the chord header for the next step."""
     return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_contains_only_groups, step["tasks"])))
-
-
-def _iter_native_results(result: GroupResult) -> Iterator[Any]:
-    """Yield the native results of all tasks in a group, including the earlier steps of members that are chains."""
-    for member in result:
-        for step_result in with_parents(member):
-            if isinstance(step_result, GroupResult):
-                yield from _iter_native_results(step_result)
-            elif isinstance(step_result, AsyncResult) and step_result.enqueued is not None:
-                yield native_result_of(step_result)
 
 
 def was_dropped(result: object) -> bool:

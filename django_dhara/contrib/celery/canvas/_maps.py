@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from django_dhara.contrib.celery import _options, utils
+from django_dhara.contrib.celery._batch import batchable
 from django_dhara.contrib.celery.canvas._flows import group
 from django_dhara.contrib.celery.canvas._signature import Signature, signature
 
@@ -23,6 +24,7 @@ class _Map(Signature):
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
         return cls(d["kwargs"]["task"], d["kwargs"]["it"], **d.get("options") or {})
 
+    @batchable
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         mapped_task = self.kwargs["task"].type
         options = _options.without_none(options)

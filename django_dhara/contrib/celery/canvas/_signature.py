@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django_dhara.contrib.celery import _loading, _options, _sending, _state, _tenants
+from django_dhara.contrib.celery._batch import Batch, batchable, is_batchable
 from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
@@ -67,6 +68,13 @@ class Signature(dict[str, Any]):
 
     def __repr__(self) -> str:
         return self.reprcall()
+
+    def __copy__(self) -> Self:
+        """Flows copy each signature several times, and the default way of copying a dict subclass is slow."""
+        new_signature = dict.__new__(type(self))
+        vars(new_signature).update(vars(self))
+        new_signature.update(self)
+        return new_signature
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]  # builds a chain, unlike dict
         return self.TYPES["celery.chain"].from_pair(self, other)
@@ -194,6 +202,7 @@ class Signature(dict[str, Any]):
     def delay(self, /, *args: Any, **kwargs: Any) -> Any:
         return self.apply_async(args, kwargs)
 
+    @batchable
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         call = self.clone(args, kwargs, **_options.without_none(options))
         return self.type.apply_async(call.args, call.kwargs, **call.options)
@@ -202,8 +211,14 @@ class Signature(dict[str, Any]):
         call = self.clone(args, kwargs, **_options.without_none(options))
         return self.type.apply(call.args, call.kwargs, **call.options)
 
+    def can_join(self, batch: Batch) -> bool:
+        return is_batchable(self.apply_async) and batch.accepts(self.type)
+
     def enqueue(self, place: _sending.FlowPosition) -> Any:
         """Enqueue this signature as a step of a flow. `place` is its position in the flow."""
+        if place.batch and not self.can_join(place.batch):
+            place.batch.insert()
+            place = replace(place, batch=None)
         if not place.is_required:
             return _sending.enqueue_step(self.task, place, self.apply_async)
         place = replace(place, inputs=()) if self.immutable else place
@@ -212,7 +227,7 @@ class Signature(dict[str, Any]):
         if place.schema:
             options["headers"] = {**(self.options.get("headers") or {}), _tenants.HEADER: place.schema}
         result = _sending.enqueue_step(self.task, _sending.FlowPosition(), lambda: self.apply_async(**options))
-        if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
+        if isinstance(result, AsyncResult) and result.get_enqueued and not result.is_placed:
             raise NotSupported(
                 f"{self.task} would run out of order, because its apply_async() drops options. "
                 "Pass all **options on to super().apply_async()."
