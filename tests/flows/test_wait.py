@@ -56,3 +56,10 @@ def test_a_silent_server_does_not_hold_up_the_timeout(commits):
     ):
         result.wait(0)
     assert Task.objects.count() == 1
+
+
+def test_a_lost_connection_is_replaced(sessions):
+    result = add.enqueue(1, 2)
+    run_all()
+    sessions(1)[0].connection.execute("SELECT pg_terminate_backend(%s, 5000)", [connection.connection.info.backend_pid])
+    assert result.wait(5) == 3
