@@ -46,6 +46,8 @@ def encode(value: Any, path: str) -> Any:
         PayloadError: the value cannot be encoded. The message includes the path to the invalid item, prefixed with
             `path`.
     """
+    if value is None or type(value) is bool or (type(value) is int and value.bit_length() < 64):
+        return value
     try:
         return json.loads(json.dumps(_encode_value(value, path)))
     except RecursionError:
