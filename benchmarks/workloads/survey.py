@@ -43,6 +43,8 @@ CASES = {
     "wait": Case("calls:wait_for_results", "read_each", 5, 200),
     "cancel": Case("calls:cancel_tasks", "update", 5, 2000),
     "revive": Case("calls:revive_tasks", "update", 5, 200),
+    "cancel of a batch": Case("calls:cancel_batch", "update", 5, 2000),
+    "revive of a batch": Case("calls:revive_batch", "update", 5, 2000),
     "run_now": Case("calls:run_tasks_now", "update_each", 5, 200),
     "Flow.counts": Case("calls:count_flow", "read", 5, 2000),
     "Flow.cancel": Case("calls:cancel_flow", "update", 5, 2000),

@@ -263,6 +263,11 @@ def without_jit(alias: str) -> Iterator[None]:
             _set_local(alias, previous_values, "")
 
 
+def run_without_jit(alias: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
+    with without_jit(alias):
+        return on(alias)(statement, parameters)
+
+
 T = TypeVar("T")
 
 #: The default number of rows per statement.

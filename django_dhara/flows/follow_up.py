@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
 from uuid import UUID
 
 from django.dispatch import Signal
@@ -32,14 +34,19 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
     """
     advance = Advance(ended, waiters)
     if advance or parts:
-        advance.break_cycles(sql.on(database), list(parts))
-        if len(advance.waiters) > sql.JIT_ROWS:
-            with sql.without_jit(database):
-                advance.decided += advance.step(sql.on(database))
-        decided_tasks = advance.run(sql.on(database), FOLLOW_SECONDS)
+        execute = partial(_execute, database)
+        advance.break_cycles(execute, list(parts))
+        decided_tasks = advance.run(execute, FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided_tasks if not task.reason}:
             wake(database, alias, queue)
         announce_decided(database, decided_tasks)
+
+
+def _execute(database: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
+    """Even one ended task can lead to a statement about thousands."""
+    if str(parameters.get("id")).count(",") >= sql.JIT_ROWS:
+        return sql.run_without_jit(database, statement, parameters)
+    return sql.on(database)(statement, parameters)
 
 
 def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:

@@ -110,7 +110,7 @@ def step(
         TooSlow: the search takes too long even for a few rows. Nothing was changed.
     """
     started_at = monotonic()
-    with transaction.atomic(using=alias):
+    with transaction.atomic(using=alias), sql.without_jit(alias):
         changes = BulkChange.objects.using(alias).select_for_update(skip_locked=True)
         change = changes.filter(pk=id_, finished_at=None, stopped_at=None).first()
         if change:

@@ -1,13 +1,17 @@
-"""A bulk call needs as many statements for 40 tasks as for 4."""
+"""A bulk call needs as many statements for 60 tasks as for 20, and the server compiles none of them."""
 
+from contextlib import closing
 from functools import partial
+from io import StringIO
 
 import pytest
+from django.core.management import call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import Flow, Limit, Unique, batch, cancel, chain, enqueue_many, revive, task
+from django_dhara import Flow, Limit, Unique, batch, cancel, chain, enqueue_many, revive, search, task
 from django_dhara.models import Task
+from django_dhara.operate import bulk
 from tests.app.models import Parcel
 from tests.app.tasks import add
 
@@ -78,6 +82,58 @@ def count_statements(call):
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_statements_do_not_grow_with_the_tasks(db, name):
-    _, few, many = (count_statements(CASES[name](count)) for count in (2, 4, 40))
+    _, few, many = (count_statements(CASES[name](count)) for count in (15, 20, 60))
     assert few == many > 0
-    assert name == "Flow.delete" or Task.objects.count() >= 46
+    assert name == "Flow.delete" or Task.objects.count() >= 95
+
+
+def retry_in_bulk(count):
+    canceled(count)
+    return partial(bulk.step, "default", bulk.create("default", "revive", search.parse("state:canceled")).id)
+
+
+def revive_batch(count):
+    cancel(result := batch(calls(count), then=add.bind(0, 0)))
+    return partial(revive, result)
+
+
+def prune(count):
+    canceled(count)
+    Task.objects.update(finished_at="2020-01-01T00:00Z")
+    return partial(call_command, "dhara_prune", stdout=StringIO())
+
+
+@pytest.mark.parametrize(
+    ("case", "tag"),
+    [
+        (CASES["revive"], "release"),
+        (CASES["Flow.revive"], "wait_again"),
+        (CASES["Flow.delete"], "unlink"),
+        (retry_in_bulk, "wait_for_earlier"),
+        (revive_batch, "revive"),
+        (lambda count: partial(cancel, batch(calls(count), then=add.bind(0, 0))), "job_members"),
+        (prune, "remove"),
+    ],
+    ids=[
+        "revive",
+        "Flow.revive",
+        "Flow.delete",
+        "a bulk retry",
+        "reviving a batch",
+        "canceling a batch",
+        "dhara_prune",
+    ],
+)
+def test_a_statement_about_many_tasks_is_not_compiled(commits, case, tag):
+    """The server overestimates these statements, and would spend a second on compiling each."""
+    call, settings = case(20), set()
+
+    def note_setting(execute, statement, *arguments):
+        if f"dhara:{tag} " in statement:
+            settings.add(connection.connection.execute("SHOW jit").fetchone()[0])
+        return execute(statement, *arguments)
+
+    connection.connection.execute("SET jit = on")
+    with closing(connection), connection.execute_wrapper(note_setting):
+        call()
+    assert settings == {"off"}

@@ -127,6 +127,15 @@ def revive_tasks(count):
     return for_each(dhara.revive, ids) if dhara.__version__ < "2" else partial(dhara.revive, ids)
 
 
+def cancel_batch(count):
+    return partial(dhara.cancel, make_batch(count)())
+
+
+def revive_batch(count):
+    dhara.cancel(result := make_batch(count)())
+    return partial(dhara.revive, result)
+
+
 def run_tasks_now(count):
     return for_each(dhara.run_now, new_tasks(count, function=plain.using(run_after=3600)))
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -43,7 +44,7 @@ class Command(flags.Command):
 
     def _count(self, backend: DharaBackend, backend_options: Options) -> None:
         database, keyed_seconds = backend_options.database, backend_options.retain_keyed_seconds
-        execute = sql.on(database)
+        execute = partial(sql.run_without_jit, database)
         if mismatch := environment.find_mismatch(execute, database):
             self.stderr.write(f"Without --dry-run, this command would fail: {mismatch}.")
         for state, seconds in pruner.get_retention_periods(backend_options):
@@ -55,7 +56,7 @@ class Command(flags.Command):
             self.stdout.write(f"{count} would be erased")
 
     def _prune(self, backend: DharaBackend, backend_options: Options) -> None:
-        execute = sql.on(backend_options.database)
+        execute = partial(sql.run_without_jit, backend_options.database)
         if mismatch := environment.find_mismatch(execute, backend_options.database):
             raise CommandError(f"{mismatch}.")
         erased_count = retention.erase_all(execute, backend.alias)
