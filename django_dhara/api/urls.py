@@ -12,7 +12,7 @@ from django.urls import include, path, re_path, register_converter
 from django.urls.converters import UUIDConverter
 from django.views.decorators.csrf import csrf_exempt
 
-from django_dhara import models  # noqa: F401 - it says so if the app is not installed
+from django_dhara import models  # noqa: F401 - this raises a clear error if the app is not installed
 from django_dhara.database.views import login_not_required, non_atomic_view
 
 __all__ = ["urlpatterns"]

@@ -43,7 +43,7 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
 
 
 def _execute(database: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-    """Even one ended task can lead to a statement about thousands."""
+    """Run a statement, without JIT if it has many ids. Even one ended task may have thousands of waiters."""
     if str(parameters.get("id")).count(",") >= sql.JIT_ROWS:
         return sql.run_without_jit(database, statement, parameters)
     return sql.on(database)(statement, parameters)

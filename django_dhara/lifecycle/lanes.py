@@ -4,8 +4,7 @@ from django_dhara.models import WAITING
 
 #: The WHERE clause of the partial index `dhara_task_ready`.
 IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
-#: The tasks by which a lane is found. The index itself checks these conditions, and so passes a few hundred other tasks
-#: in the time of one step from lane to lane.
+#: A lane is only found if it has such a task. The index checks this itself, and so skips idle lanes quickly.
 _IN_VIEW = """run_at >= %(since)s::timestamptz
     AND run_at <= coalesce(statement_timestamp() + make_interval(secs => %(horizon)s::float8), 'infinity')"""
 
@@ -24,7 +23,7 @@ NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
           UNION ALL SELECT unnest(%(queues)s::text[]), (-101)::smallint) AS edge
 ),
 lane(queue, priority, run_at, id, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap WHERE %(finds_lanes)s
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap
     UNION ALL
     SELECT lane.queue, next.priority, next.run_at, next.id, lane.until
     FROM lane CROSS JOIN LATERAL (
@@ -39,7 +38,7 @@ ALL_QUEUE_LANES = f"""gap AS MATERIALIZED (
     WINDOW edges AS (ORDER BY queue, priority)
 ),
 lane(queue, priority, run_at, id, until_queue, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap WHERE %(finds_lanes)s
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap
     UNION ALL
     SELECT next.queue, next.priority, next.run_at, next.id, lane.until_queue, lane.until
     FROM lane CROSS JOIN LATERAL (

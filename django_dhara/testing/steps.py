@@ -105,9 +105,9 @@ class SimulatedSteps(Steps):
         self.requested[name] = None
         return super().entered(kind, name)
 
-    def pass_plain(self, kind: StepKind, name: str) -> Record | None:
+    def replay_if_simple(self, kind: StepKind, name: str) -> Record | None:
         self.requested[name] = None
-        return super().pass_plain(kind, name)
+        return super().replay_if_simple(kind, name)
 
     def insert(self, record: Record, **options: Any) -> None:
         self._check_not_interrupted(record)

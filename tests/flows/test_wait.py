@@ -13,9 +13,12 @@ from django_dhara.errors import WaitTimeout
 from django_dhara.models import Link, Task
 from django_dhara.testing import run_all
 from tests.app.tasks import add
+from tests.support.polling import TIMEOUT
 
 
-@pytest.mark.parametrize("wait", [lambda result: result.wait(5), lambda result: async_to_sync(result.await_result)()])
+@pytest.mark.parametrize(
+    "wait", [lambda result: result.wait(TIMEOUT), lambda result: async_to_sync(result.await_result)()]
+)
 def test_it_needs_no_other_connection_and_no_queryset(commits, django_assert_num_queries, wait):
     result = add.enqueue(1, 2)
     run_all()
@@ -62,4 +65,4 @@ def test_a_lost_connection_is_replaced(sessions):
     result = add.enqueue(1, 2)
     run_all()
     sessions(1)[0].connection.execute("SELECT pg_terminate_backend(%s, 5000)", [connection.connection.info.backend_pid])
-    assert result.wait(5) == 3
+    assert result.wait(TIMEOUT) == 3

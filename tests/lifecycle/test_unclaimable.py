@@ -110,6 +110,24 @@ def test_a_task_that_is_put_back_among_unknown_ones_is_found(claimer):
     assert claimer.claim(after=10) == [task.id]
 
 
+def test_slow_scans_past_unknown_tasks_delay_a_task_that_is_put_back_only_briefly(claimer):
+    add_unknown(3000)
+    claimer.unknown = ["gone"]
+    for _ in range(4):
+        claimer.claim(after=claim_scope.MAX_BACKOFF_SECONDS)
+    task = a_task(run_at=ago(3600))
+    assert claimer.claim(after=claim_scope.MAX_PAUSE_SECONDS) == [task.id]
+
+
+def test_an_urgent_task_in_an_idle_lane_comes_first(claimer):
+    add_idle_lanes(MAX_IDLE_LANES + 1)
+    fill(40, priority="0")
+    claimer.claim(), claimer.claim()
+    urgent = a_task(priority=100, run_at=Now())
+    assert claimer.result.view.is_crowded
+    assert urgent.id in claimer.claim(after=0)
+
+
 def test_a_crowded_view_keeps_only_the_lanes_that_are_long_or_soon_due(claimer):
     add_idle_lanes(MAX_IDLE_LANES + 1)
     fill(LONG_LANE + 1, queue="'long'", run_at=TOMORROW)
@@ -119,8 +137,6 @@ def test_a_crowded_view_keeps_only_the_lanes_that_are_long_or_soon_due(claimer):
     assert claimer.result.due_in == NEAR_SECONDS
     a_task(queue="idle 7", run_at=ahead(NEAR_SECONDS - 1))
     claimer.claim(after=0)
-    assert claimer.lanes == {"long"}
-    claimer.claim(after=claim_scope.MAX_CROWDED_SECONDS)
     assert claimer.lanes == {"long", "idle 7"}
     assert claimer.result.due_in < NEAR_SECONDS
     Task.objects.all().delete()

@@ -27,7 +27,7 @@ _own_methods: list[Callable[..., Any]] = []
 
 
 def batchable(method: F) -> F:
-    """Declare that a method does not need the row of the call that it passes on. This does not hold for overrides."""
+    """Mark a method that works even if its task is inserted later. An override of the method is not marked."""
     _own_methods.append(method)
     return method
 

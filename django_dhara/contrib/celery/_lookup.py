@@ -109,7 +109,7 @@ class ReadAhead:
         self._found: dict[int, TaskResult | None] = {}
 
     def find(self, index: int) -> TaskResult | None:
-        """A caller that asks again is waiting for the task, so the other tasks are out of date too.
+        """Return the task at this index. Asking again reads again, because the caller is then waiting for it.
 
         The number of tasks to read follows the caller's progress, so that frequent waits do not reread the whole list.
         """

@@ -286,14 +286,21 @@ class AsyncResult:
             if status.source and status.source.is_canceled:
                 return revoked_status(status.source)
             if (time_left := started_at + timeout - monotonic()) <= 0:
-                state = status.state if status.source else "unknown"
-                raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s. Its state is {state}.")
+                return self._time_out(status, timeout, fails_early)
             try:
                 _wait_for_change(status.source, min(time_left, interval) if observe else time_left, interval)
             except NotCommitted as error:
                 if timeout == inf:
                     raise
                 raise UncommittedTimeout(*error.args) from None
+
+    def _time_out(self, status: Status, timeout: float, fails_early: bool) -> Status:
+        """Raise `WaitTimeout`, unless the task was read ahead and has ended since then."""
+        if self._find:
+            self._find = None
+            return self._final_status(0, 0, None, fails_early)
+        state = status.state if status.source else "unknown"
+        raise WaitTimeout(f"Task {self.id} did not finish within {timeout:g} s. Its state is {state}.")
 
     def _make_observer(
         self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
@@ -410,7 +417,8 @@ class ResultSet:
             self.results.append(result)
 
     def ready(self) -> bool:
-        return all(member.ready() for member in self._read_members())
+        """A caller that polls usually stops at the first member, so that one is read alone."""
+        return all(member.ready() for member in self.results[:1]) and all(each.ready() for each in self._read_members())
 
     def waiting(self) -> bool:
         return not self.ready()

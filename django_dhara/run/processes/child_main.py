@@ -197,11 +197,12 @@ class Child(ChildReporter):
         self._quiet_bytes = MAX_UNREAD_BYTES if len(claims) > 1 else None
         output.check()
         has_token = child_gate.take_token(self._gate)
-        # Between functions, which empty the processor's caches, this would take three times as long.
         runs = deque([self.create_run(claim, worker, backend, alias, options, lease_ends) for claim in claims])
+        # Decoding all arguments at once is three times as fast as decoding between runs.
         for run in runs if len(runs) > 1 else ():
-            if (task := registry.known(run.claim.function)) and execution.decode(run) is None:
-                run.task = task
+            with suppress(Exception):  # the run decodes them again, and fails
+                if (task := registry.known(run.claim.function)) and execution.decode(run) is None:
+                    run.task = task
         while has_token:
             run = runs.popleft()
             report = self._context.copy().run(self._run, run)

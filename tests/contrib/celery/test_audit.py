@@ -679,8 +679,10 @@ def pay():
     frozen.set(immutable=True)
     add.s() | frozen
 """,
-    "_sending.send": """
+    "_batch.warn_if_duplicate": """
     add.apply_async(task_id=f"order-{other}")  # W143
+""",
+    "_sending.send": """
     app.send_task("audited.add", task_id=other)  # W143
     fresh = other.uuid4()
     add.apply_async(task_id=None), self.retry(task_id=self.request.id)

@@ -112,3 +112,9 @@ def test_equal_unique_members_share_a_task(app):
     result = group(once.s(1), once.s(2), once.s(2)).delay()
     assert (result[0].id, result[1].id) == (waiting.id, result[2].id)
     assert Row.objects.get(id=result[1].id).priority == 0
+
+
+def test_a_member_that_has_ended_during_a_callback_does_not_time_out(echo):
+    result = group(map(echo.s, range(3))).delay()
+    Row.objects.filter(id=result[0].id).update(state="COMPLETED", result=0, finished_at=Row.objects.first().enqueued_at)
+    assert result.get(timeout=0, callback=lambda *arguments: run_all()) == [0, 1, 2]
