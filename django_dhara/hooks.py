@@ -21,11 +21,16 @@ from typing import TYPE_CHECKING, Any, cast
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from django_dhara import locales
-from django_dhara.errors import ArgumentsError, PayloadError
+from django_dhara.compat import task_backends
+from django_dhara.conf.shards import sharded_backends
+from django_dhara.encoding.jsonb import Walk, normalised
+from django_dhara.errors import ArgumentsError
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask
@@ -177,13 +182,25 @@ def replaying(metadata: Mapping[str, Any]) -> Iterator[None]:
 
 
 def capture(task: DjangoTask) -> str:
-    """Return the metadata of Dhara's own hooks as JSON, for `bind()`. It is empty in the site's own context."""
+    """Return the locale and the tenant's metadata as JSON, for `bind()`. It is empty in the site's own context."""
     captured: dict[str, Any] = {CALLER_LOCALE: {locales.KEY: locale}} if (locale := locales.describe()) else {}
-    for path in library_hooks():
-        with suppress(PayloadError):  # enqueueing raises it again, unless one of the project's hooks replaces this one
-            if load(path).scope_of(metadata := load(path).metadata(task)) is not None:
-                captured[path] = metadata
+    for path in (*library_hooks(), *_own_hooks(task.backend)):
+        with suppress(Exception):  # enqueueing calls the hook again, and raises the error if it persists
+            if (hook := load(path)).key_scope and hook.scope_of(metadata := hook.metadata(task)) is not None:
+                captured[path] = normalised(metadata, "metadata", Walk(sys.maxsize))
     return json.dumps(captured) if captured else ""
+
+
+@cache
+def _own_hooks(alias: str) -> tuple[str, ...]:
+    """Return a backend's `HOOKS`. Looking the backend up would take half as long as all of `bind()`."""
+    backend = task_backends[sharded_backends()[alias].shards[0] if alias in sharded_backends() else alias]
+    return tuple(getattr(getattr(backend, "settings", None), "hooks", ()))
+
+
+@receiver(setting_changed)
+def _clear_on_setting_change(**kwargs: Any) -> None:
+    _own_hooks.cache_clear()
 
 
 def as_captured(captured: str | None, task: DjangoTask, options: Options) -> AbstractContextManager[None]:
@@ -195,7 +212,7 @@ def as_captured(captured: str | None, task: DjangoTask, options: Options) -> Abs
     if captured is None:
         return nullcontext()
     metadata = json.loads(captured or "{}")
-    for path in {*TENANT_HOOKS} & metadata.keys() & {*active(options)}:
+    for path in (metadata.keys() & active(options)) - {CALLER_LOCALE}:
         bound, current = map(load(path).scope_of, (metadata[path], load(path).metadata(task)))
         if current not in (None, bound):
             raise ArgumentsError(

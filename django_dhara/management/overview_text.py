@@ -51,7 +51,7 @@ def format_overview(overview: Overview, title: str, *, width: int, height: int |
     """Format the overview as lines, with the most important information first.
 
     Args:
-        width: the maximum line width, in terminal cells.
+        width: the maximum line width, in terminal cells. Without a `height`, problems may be longer.
         height: the maximum number of lines. Rows of the longest tables are left out first.
     """
     output = [Line(text) for text in (title, *_summary_lines(overview))]
@@ -69,7 +69,8 @@ def format_overview(overview: Overview, title: str, *, width: int, height: int |
     for table in tables:
         if table:
             output += [Line(""), *(Line(row, "head" if not index else "") for index, row in enumerate(table))]
-    return [Line(truncate(line.text, width), line.kind) for line in output[:height]]
+    whole = set(alerts) if height is None else ()  # the cause of a problem comes last
+    return [line if line in whole else Line(truncate(line.text, width), line.kind) for line in output[:height]]
 
 
 def _truncate_lines(alerts: list[Line], max_lines: int) -> list[Line]:

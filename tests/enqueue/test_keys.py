@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from django_dhara import Topic, Unique, cancel, enqueue_many, hooks, on, publish, revive, send, task
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.errors import Cancel, Discard, IdempotencyConflict, KeyCanceled
+from django_dhara.errors import ArgumentsError, Cancel, Discard, IdempotencyConflict, KeyCanceled
 from django_dhara.events import topics
 from django_dhara.models import Task
 from django_dhara.tasks import registry
@@ -80,6 +80,23 @@ def test_a_key_without_a_scope_counts_only_for_its_tenant(function, owner):
     ids = {name: {enqueue_as(name, function).id for _ in range(2)} for name in ("globex", "acme", None)}
     assert ids[owner] == {old.id}
     assert len(set.union(*ids.values())) == sum(map(len, ids.values())) == 3
+
+
+def bind_as(name):
+    with tenant(name):
+        return keyed.bind()
+
+
+@either_backend
+def test_a_bound_call_keeps_the_tenant_of_the_projects_hook():
+    results = enqueue_many([bind_as("acme"), bind_as("globex")])
+    unbound = bind_as(None)
+    with tenant("initech"):
+        results = [*results, *enqueue_many([unbound])]
+        with pytest.raises(ArgumentsError, match="bound as the tenant 'acme', but is enqueued as 'initech'"):
+            enqueue_many([bind_as("acme")])
+    run_all()
+    assert [export.get_result(result.id).return_value for result in results] == ["acme", "globex", "initech"]
 
 
 def use_as_library(monkeypatch):

@@ -63,6 +63,11 @@ def test_stats_show_problems_and_numbers(afternoon, told):
     assert "\u2068" not in said
 
 
+def test_stats_do_not_cut_off_a_problem(afternoon, told, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "40")
+    assert "the oldest waiting for 3 min; the wait is growing.\n" in told()
+
+
 def test_stats_can_be_printed_as_json(afternoon, told):
     found = json.loads(told("--format", "json", "--range", "5m"))
     assert (found["range_seconds"], found["standing"]["dead"], len(found["points"])) == (300, 12, 6)
