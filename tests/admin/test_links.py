@@ -129,6 +129,7 @@ def agrees(number, response):
     return 0 < size <= number and number > SCAN_LIMIT if has_more else size == number
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_backlog")
 @pytest.mark.parametrize(
     "url",

@@ -237,6 +237,7 @@ def test_each_reason_in_the_code_has_a_case(monkeypatch):
     assert unused == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_all_views_agree(admin_client, capsys, name):
     case, api = CASES[name], Api(a_secret("read"))

@@ -19,6 +19,7 @@ def wait_for_checks(count):
     until(lambda: seen.add(AlertState.objects.get().checked_at) or len(seen) > count)
 
 
+@pytest.mark.slow
 def test_each_problem_gives_one_alert_and_one_all_clear_although_workers_die(crew, smtp, webhook):
     env = SETTINGS | {"SMTP_PORT": smtp.port, "WEBHOOK_URL": webhook.url}
     victim, stopped, _ = (crew.start("--queues", "default", DHARA_LEASE_SECONDS=6, **env) for _ in range(3))

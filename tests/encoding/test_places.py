@@ -127,7 +127,7 @@ def test_a_value_arrives_as_it_was_passed_or_is_refused(place, value):
     check_arrives(place, value)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @settings(derandomize=True, max_examples=300, deadline=None, database=None, suppress_health_check=[*HealthCheck])
 @given(value=VALUES)

@@ -38,6 +38,7 @@ def collisions(first, second, how):
             yield name, one, two, how
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["commit", "rollback", "snapshot"])
 @pytest.mark.parametrize("first", PARTIES)
 def test_concurrent_operations_match_a_serial_order(table, first, how):

@@ -416,6 +416,7 @@ def test_an_operation_changes_and_locks_only_the_right_row(sessions, group):
         checks.run(check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", OPERATIONS)
 def test_a_check_fails_without_any_one_condition(sessions, group):
     checks, senders = Checks(group, *sessions(2)), defaultdict(list)

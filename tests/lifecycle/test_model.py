@@ -410,6 +410,7 @@ def stories(sessions):
     return play
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120 + STEPS / 20)
 def test_the_queue_does_what_the_model_does(stories):
     stories(STEPS)

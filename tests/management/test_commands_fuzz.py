@@ -196,6 +196,7 @@ def given(monkeypatch, words, way, value, after):
     return [*words, *WITH.get(words[0], ()), way.format(value) if "=" in way else value, *after]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "way", "after"), CASES)
 def test_no_option_value_causes_a_traceback_or_a_partial_write(scene, monkeypatch, words, way, after):
     wrong = []

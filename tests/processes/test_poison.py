@@ -271,6 +271,7 @@ def _megabytes(worker):
     return sum(pages) * resource.getpagesize() / 1e6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "hears", "flags"),
     [

@@ -76,6 +76,7 @@ def work(crew, *flags, rate):
     return received
 
 
+@pytest.mark.slow
 def test_half_of_the_runs_are_traced_each_with_its_own_queries(crew):
     """The bounds are six standard deviations from the mean."""
     numbers = {result.id: result.args[0] for result in enqueue_many(query.bind(number) for number in range(1000))}

@@ -112,6 +112,7 @@ def test_every_kind_of_task_stays_in_its_shard(crew, servers, flags):
     assert "Starting a worker for each of home, eu, us." in command.log
 
 
+@pytest.mark.slow
 @pytest.mark.lease(4)
 def test_a_crashed_shard_and_a_killed_worker_lose_nothing_and_stop_no_other_shard(crew, servers):
     command, orders = start(crew, servers, "--no-schedule"), shell(crew, "keep_ordering()")
@@ -179,6 +180,7 @@ def test_a_signal_to_all_processes_counts_once_and_the_second_interrupts(crew, s
     assert worker_pid(servers["home"]) is None
 
 
+@pytest.mark.slow
 def test_workers_are_replaced_when_they_stop_and_drain_when_the_command_is_killed(crew, servers, tmp_path):
     beat = tmp_path / "beat"
     flags = ("--max-tasks", "1", "--no-schedule", "--heartbeat-file", str(beat), "--metrics-port", "0")
@@ -192,6 +194,7 @@ def test_workers_are_replaced_when_they_stop_and_drain_when_the_command_is_kille
     until(lambda: not worker_pid(servers["home"]) and not worker_pid(servers["us"]))
 
 
+@pytest.mark.slow
 def test_a_burst_ends_when_all_shards_are_empty_and_fails_if_one_worker_does(crew, servers):
     call(crew, "[work.enqueue(f'{shard}:a') for shard in DATABASES]")
     assert run_workers(crew, "--burst").ends() == 0

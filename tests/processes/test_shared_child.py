@@ -36,6 +36,7 @@ def processes_of(database, name):
     return [int(pid) for (pid,) in database.rows("SELECT worker FROM app_effect WHERE task = %s ORDER BY id", name)]
 
 
+@pytest.mark.slow
 def test_one_crashing_task_among_sixty_is_dead_and_the_others_complete(start, crew, database, add):
     """It kills a worker, then the shared child, and from then on only its own child."""
     neighbors = [add("waits", "neighbor", lost=0, max_attempts=2) for _ in range(60)]

@@ -54,7 +54,7 @@ NOT_MEASURED = {
         step_budgets step_failed step_insert step_link step_links step_read step_unlink step_update store_logs
         store_warnings take_keys take_places throttle throttle_streak token trim_logs twins unique_start wait
         release_keys wait_again wait_for_earlier wait_parts wait_upstreams wake wake_answered
-        collect left_out return_tokens step_pause""",
+        collect left_out result return_tokens step_pause wait_over""",
     "runs for a request or a command": """
         admin_known admin_states answer cancel compare_again compare_backends compare_counts compare_shapes
         compare_steps compare_tables copy count_conflict current_waits dead_letters dead_samples dead_upstreams doctor
@@ -198,6 +198,7 @@ def test_no_periodic_statement_reads_all_dead_rows(world, old_snapshot):
     assert measured >= POSITIONED
 
 
+@pytest.mark.slow
 def test_without_a_survey_the_measurement_finds_growth(world, old_snapshot):
     assert {"claim", "meet", "stats_waiting", "stats_overdue"} <= find_growth(world, has_survey=False)[1].keys()
 

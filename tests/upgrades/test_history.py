@@ -231,6 +231,7 @@ def test_allow_newer_works_if_a_squashed_migration_was_recorded_last(planted, da
     assert "Applied by a newer version of the code: garden.0003_name." in planted.run("--allow-newer")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "count"),
     [(RELEASED, 4), (versions.SECOND, 11), (versions.THIRD, 22), (versions.FOURTH, 24), (versions.FIFTH, 26)],

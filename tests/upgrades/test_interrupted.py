@@ -24,6 +24,7 @@ def sqlite(tmp_path, django_db_blocker):
         yield connection
 
 
+@pytest.mark.slow
 def test_migrations_resume_after_an_interruption_at_any_statement(connection):
     assert migrate_with_cuts(connection) > 30
     assert len(tables(connection)) > 8
@@ -58,6 +59,7 @@ def test_an_index_whose_build_was_interrupted_is_rebuilt(connection, database, l
     other.close()
 
 
+@pytest.mark.slow
 def test_out_of_range_times_are_corrected_and_then_rejected(connection, database):
     migrate(connection, [("dhara", "0004_dead_letters")])
     task = database.add("add", 1)

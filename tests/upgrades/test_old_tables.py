@@ -165,6 +165,7 @@ ARGUMENTS = {
 NOT_TRIED = {"dhara_alert", "dhara_dev", "dhara_import", "dhara_migrate", "dhara_top"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [versions.FIRST, versions.SECOND], ids=["format 1", "format 2"])
 def test_commands_work_or_ask_to_migrate(crews, database, make_tables):
     make_tables("previous")

@@ -42,6 +42,7 @@ def old_settings(folders):
     return found
 
 
+@pytest.mark.slow
 def test_each_setting_leaves_the_admin_and_the_api_working(old_settings, db):
     client, api = a_client(superuser=True), Api(a_secret())
     for where, keys in old_settings.items():

@@ -160,6 +160,7 @@ FORMAT_3 = FIXED_LATER | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("release", "defaults", "remedies"),
@@ -171,7 +172,7 @@ FORMAT_3 = FIXED_LATER | {
         pytest.param(versions.SIXTH, "1.0", FIXED_LATER, id="format 6, defaults of 1.0"),
         pytest.param(versions.SIXTH, "1.0", FIXED_FIRST, id="format 6, defaults of 1.0, fixed first"),
         pytest.param(versions.SIXTH, "1.1", DETOURS, id="format 6, defaults of 1.1"),
-        pytest.param(versions.SIXTH, "1.2", DETOURS, id="format 6, defaults of 1.2"),
+        pytest.param(versions.SIXTH, "1.2", DETOURS, id="format 6, defaults of 1.2", marks=pytest.mark.thorough),
     ],
 )
 def test_tasks_that_the_previous_version_left_waiting_finish_correctly(upgrade, database, release, defaults, remedies):

@@ -3,9 +3,10 @@
 import os
 
 from benchmarks.ours.admin_settings import *  # noqa: F403
-from benchmarks.ours.admin_settings import TASKS
+from benchmarks.ours.admin_settings import DATABASES, TASKS
 
 os.environ["DHARA_PREPARED_ENQUEUES"] = "0"
+DATABASES["default"]["OPTIONS"] = {"options": "-c jit=on"}  # the default, which the suite's server turns off
 ROOT_URLCONF = "benchmarks.ours.survey.floors"
 MAILERS = {
     "default": {"BACKEND": "django_dhara.mail.EmailBackend", "OPTIONS": {"using": "memory"}},

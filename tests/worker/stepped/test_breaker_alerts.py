@@ -182,6 +182,7 @@ def test_an_outage_is_one_alert_and_one_all_clear(world, alerts):
     assert alerts[1][2] == "The breaker alerts-crm has closed, because a probe has succeeded."
 
 
+@pytest.mark.slow
 def test_a_long_outage_and_its_recovery_cause_no_other_problem(world, alerts):
     enqueue(push, 100, "crm", 20)
     enqueue(push_politely, 2)
@@ -193,6 +194,7 @@ def test_a_long_outage_and_its_recovery_cause_no_other_problem(world, alerts):
     assert kinds(alerts) == ONE_INCIDENT
 
 
+@pytest.mark.slow
 def test_tasks_that_use_their_attempts_as_probes_are_not_reported(world, alerts):
     enqueue(push_in_order, 2)
     follow_in_order.enqueue()
@@ -200,6 +202,7 @@ def test_tasks_that_use_their_attempts_as_probes_are_not_reported(world, alerts)
     assert run(world, 70, every=10, step=60) == {"breaker_open"}
 
 
+@pytest.mark.slow
 def test_a_slow_start_of_an_outage_is_not_reported_separately(world, alerts):
     world.start()
     assert run(world, 7, push.enqueue, step=5) == {"breaker_open"}
@@ -223,6 +226,7 @@ def test_other_errors_are_reported_as_usual(world, alerts):
     assert texts["failing"].endswith("Error: NameError.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("closed_minutes", "messages"), [(2, 2), (9, 4)])
 def test_a_flapping_key_sends_no_stream_of_alerts(world, alerts, closed_minutes, messages):
     world.start()
@@ -247,6 +251,7 @@ def test_a_key_that_keeps_opening_for_a_moment_is_reported(world, alerts):
     assert kinds(alerts) == ["breaker_open began"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", [cancel, lambda _: limits.pause(CRM)], ids=["cancel", "pause"])
 def test_an_open_key_without_tasks_is_a_note_and_claims_no_recovery(world, alerts, remedy):
     results = enqueue(push, 10)
@@ -270,6 +275,7 @@ def test_tasks_that_are_given_up_on_are_dead_letters(world, alerts):
     assert kinds(alerts) == ["breaker_open began", "dead began"]
 
 
+@pytest.mark.slow
 def test_an_outage_hides_an_earlier_problem_but_does_not_end_it(world, alerts):
     service.down.clear()
     enqueue(push_throttled, 6)
@@ -280,6 +286,7 @@ def test_an_outage_hides_an_earlier_problem_but_does_not_end_it(world, alerts):
     assert kinds(alerts) == ["throttled began", "breaker_open began"]
 
 
+@pytest.mark.slow
 def test_a_queue_that_is_busy_with_the_backlog_causes_no_alert(world, alerts):
     enqueue(push, 10)
     enqueue(push.using(priority=5), 60, "crm", 5)
@@ -302,6 +309,7 @@ def test_a_schedule_that_waits_for_the_service_is_not_reported(world, function, 
 # ----------------------------------------------------------------------------------------------------------- with `per`
 
 
+@pytest.mark.slow
 def test_a_broken_key_is_only_a_note(world, alerts):
     service.down = {"open", "retrying", "dying", "repeating"}
     deliver_to(["open"] * 10 + ["retrying", "fine"])
@@ -353,6 +361,7 @@ def test_other_errors_of_a_key_are_reported_as_usual(world, alerts):
     assert kinds(alerts) == ["failing began"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "tasks", "ending"),
     [
@@ -376,6 +385,7 @@ def test_keys_that_fail_together_are_one_alert_and_one_all_clear(world, alerts, 
     assert alerts[1][2].startswith(ending)
 
 
+@pytest.mark.slow
 def test_two_busy_keys_do_not_hide_eight_failing_ones(world, alerts):
     service.down = {f"k{number}" for number in range(8)}
     deliver_to([*service.down] * 5)
@@ -407,6 +417,7 @@ def test_keys_that_failed_together_are_not_critical_once_they_are_idle(world, al
     assert alerts[1][2] == "The breaker alerts-hooks has no task to find out if its service is back."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("night", ["quiet", "pruned", "one busy key"])
 def test_keys_that_have_long_been_dead_cause_no_alert_at_night(world, alerts, night):
     service.down = {f"k{number}" for number in range(4)}
@@ -423,6 +434,7 @@ def test_keys_that_have_long_been_dead_cause_no_alert_at_night(world, alerts, ni
     assert (run(world, 60, every=30, step=120), alerts) == ({"keys_open"}, [])
 
 
+@pytest.mark.slow
 def test_keys_that_fail_last_in_a_broadcast_cause_no_alert(world, alerts):
     world.start()
     deliver_to(f"a{number}" for number in range(30))
@@ -433,6 +445,7 @@ def test_keys_that_fail_last_in_a_broadcast_cause_no_alert(world, alerts):
     assert (run(world, 2) | run(world, 90, every=30, step=120), alerts) == (set(), [])
 
 
+@pytest.mark.slow
 def test_keys_that_fail_one_by_one_over_hours_are_reported(world, alerts):
     service.down = {f"k{number}" for number in range(3)}
     world.start()
@@ -456,6 +469,7 @@ def test_the_checks_work_without_privileges_on_the_table(world):
         assert not failures.read_lasting_failures(execute, "default", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "seconds"),
     [(200, HOUR), pytest.param(1000, DAY + HOUR, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])],

@@ -72,7 +72,7 @@ def alerts():
     signals.attention_changed.disconnect(receive)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("retry_after", "snooze"), [("1", 0), ("60", 0), ("86400", 0), ("3600", HOUR), ("5", 150)])
 def test_a_service_that_refuses_everything_is_reported_within_minutes(world, retry_after, snooze):
     REFUSED["acme"] = retry_after
@@ -83,7 +83,7 @@ def test_a_service_that_refuses_everything_is_reported_within_minutes(world, ret
     assert all(run(world, 1) == {"push"} for _ in range(3))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("retry_after", ["20", "3600"])
 def test_earlier_runs_do_not_hide_it(world, retry_after):
     world.start()
@@ -122,7 +122,7 @@ def test_a_pause_or_a_cancellation_ends_it(world, remedy, snooze):
     assert not reported()
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_all_clear_does_not_claim_a_recovery(world, alerts):
     REFUSED["acme"] = "3600"
     push.enqueue()
@@ -147,7 +147,7 @@ def test_polls_and_sleeps_are_no_problem_even_if_a_view_throttles_them(world):
     assert not run(world, 5, lambda: CRM.throttle(30, "acme"))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("retry_after", ["20", "3600"])
 def test_one_refused_tenant_among_healthy_ones_is_no_problem(world, retry_after):
     REFUSED["acme"] = retry_after
@@ -171,7 +171,7 @@ def test_throttles_between_completed_runs_are_no_problem_until_the_runs_stop(wor
     assert run(world, 2) == {"push"}
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("gap", "minutes"), [(4, 7), (11, 24)])
 def test_rare_throttles_are_no_problem(world, gap, minutes):
     REFUSED["acme"] = "5"
