@@ -12,7 +12,6 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
 from contextvars import ContextVar
 from functools import cache
@@ -185,10 +184,16 @@ def capture(task: DjangoTask) -> str:
     """Return the locale and the tenant's metadata as JSON, for `bind()`. It is empty in the site's own context."""
     captured: dict[str, Any] = {CALLER_LOCALE: {locales.KEY: locale}} if (locale := locales.describe()) else {}
     for path in (*library_hooks(), *_own_hooks(task.backend)):
-        with suppress(Exception):  # enqueueing calls the hook again, and raises the error if it persists
-            if (hook := load(path)).key_scope and hook.scope_of(metadata := hook.metadata(task)) is not None:
-                captured[path] = normalised(metadata, "metadata", Walk(sys.maxsize))
+        try:
+            if (hook := load(path)).key_scope and hook.scope_of(metadata := _stored_metadata(hook, task)) is not None:
+                captured[path] = metadata
+        except Exception:  # noqa: BLE001 - enqueueing calls the hook again, and refuses the call unless it has a tenant
+            captured[path] = None
     return json.dumps(captured) if captured else ""
+
+
+def _stored_metadata(hook: Hook, task: DjangoTask) -> Any:
+    return normalised(hook.metadata(task) or {}, "metadata", Walk(sys.maxsize))
 
 
 @cache
@@ -207,13 +212,23 @@ def as_captured(captured: str | None, task: DjangoTask, options: Options) -> Abs
     """Give new tasks the context from `capture()`, if any. A call without a tenant gets the current one.
 
     Raises:
-        ArgumentsError: the call was bound as one tenant, and another one is active.
+        ArgumentsError: the call was bound as one tenant, and another one is active. Or its tenant is unknown.
     """
     if captured is None:
         return nullcontext()
     metadata = json.loads(captured or "{}")
     for path in (metadata.keys() & active(options)) - {CALLER_LOCALE}:
-        bound, current = map(load(path).scope_of, (metadata[path], load(path).metadata(task)))
+        hook, bound_metadata = load(path), metadata[path]
+        current = hook.scope_of(_stored_metadata(hook, task))
+        if bound_metadata is None:
+            del metadata[path]
+            if hook.key_scope and current is None:
+                raise ArgumentsError(
+                    f"The tenant of this call of {task.module_path} is unknown, because {path}.metadata() failed in "
+                    "bind(). If it uses the ORM, call bind() in synchronous code."
+                )
+            continue
+        bound = hook.scope_of(bound_metadata)
         if current not in (None, bound):
             raise ArgumentsError(
                 f"This call of {task.module_path} was bound as the tenant {bound!r}, but is enqueued as {current!r}. "

@@ -99,6 +99,21 @@ def test_a_bound_call_keeps_the_tenant_of_the_projects_hook():
     assert [export.get_result(result.id).return_value for result in results] == ["acme", "globex", "initech"]
 
 
+def test_a_bound_call_is_refused_if_its_tenant_is_unknown(scoped):
+    with mock.patch.object(Tenant, "metadata", side_effect=OSError):
+        call = bind_as("acme")
+    with pytest.raises(ArgumentsError, match=r"Tenant.metadata\(\) failed in bind"):
+        enqueue_many([call])
+    with tenant("acme"):
+        enqueue_many([call])
+    assert Task.objects.get().metadata["tenant"] == "acme"
+
+
+def test_a_bound_tenant_is_compared_in_its_stored_form(scoped):
+    with tenant(("eu", 7)):
+        assert not enqueue_many([keyed.bind()])[0].duplicate
+
+
 def use_as_library(monkeypatch):
     monkeypatch.setattr(hooks, "TENANT_HOOKS", (HOOK,))
     monkeypatch.setattr(hooks, "library_hooks", lambda: (HOOK,))

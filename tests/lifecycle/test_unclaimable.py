@@ -101,13 +101,13 @@ def test_passed_tasks_are_claimed_once_their_function_may_be_known_and_are_not_h
     assert claimer.scope.exchange_lanes("[]", QueueSelection("default"))
 
 
-def test_a_task_that_is_put_back_among_unknown_ones_is_found(claimer):
+def test_a_task_that_is_put_back_among_a_few_unknown_ones_is_found_at_once(claimer):
     add_unknown(30)
     claimer.unknown = ["gone"]
     for _ in range(5):
         claimer.claim(after=1)
     task = a_task(run_at=ago(3600))
-    assert claimer.claim(after=10) == [task.id]
+    assert claimer.claim(after=0.2) == [task.id]
 
 
 def test_slow_scans_past_unknown_tasks_delay_a_task_that_is_put_back_only_briefly(claimer):

@@ -51,6 +51,8 @@ BACKOFF = 4
 MAX_BACKOFF, MAX_BACKOFF_SECONDS = 64, 300.0
 #: The shortest full scans find the tasks that have committed up to this many seconds late.
 RECENT_SECONDS = 2.0
+#: Tasks of unknown functions make whole scans rare only if such a scan takes longer than this.
+SLOW_SCAN_SECONDS = 0.02
 
 
 class _FullScans:
@@ -177,7 +179,8 @@ class ClaimScope:
         if result.view.is_crowded and not self._was_crowded:  # it has read every lane, which the next scans will not
             self._recount_at, pause = now + min(pause * MAX_BACKOFF, MAX_BACKOFF_SECONDS), 0.0
         if self._was_full_scan:
-            self._record_full_scan(result, pause, now, may_back_off=self.has_old_snapshot or bool(demand.unknown))
+            passes_many = bool(demand.unknown) and pause > SLOW_SCAN_SECONDS * PAUSE_RATIO
+            self._record_full_scan(result, pause, now, may_back_off=self.has_old_snapshot or passes_many)
         self._has_skipped = bool(demand.unknown) or (self._has_skipped and not self._was_whole)
         self._last_run_at = result.claims[0].run_at if result.claims else None
         for kind in _get_claimed_kinds(result.claims) | self._get_retried_kinds(demand):
