@@ -39,7 +39,7 @@ from typing import Any, Self
 
 os.environ.setdefault(
     "DJANGO_SETTINGS_MODULE",
-    "benchmarks.ours.survey.settings" if os.environ.get("BENCH_WORKLOAD") == "W33" else "benchmarks.ours.settings",
+    "benchmarks.survey.settings" if os.environ.get("BENCH_WORKLOAD") == "W33" else "benchmarks.ours.settings",
 )
 
 import django
@@ -85,7 +85,6 @@ _ELSEWHERE = {
     "calls": "collected",
     "groups": "collected",
     "probes": "collected",
-    "survey": "survey.timing",
 }
 
 if harness.WORKLOAD in {"W13", "W14", "W21"}:
@@ -204,6 +203,7 @@ def burst(count: str) -> None:
 if __name__ == "__main__":
     own: dict[str, Any] = {"claims": claims, "feed": feed, "pace": pace, "fleet": fleet, "burst": burst}
     own["listeners"] = listeners
+    own["survey"] = lambda *words: resolve_name("benchmarks.survey.timing:survey")(*words)
     own["startup"] = lambda: startup.measure("dhara", harness.DSN, harness.django_database(0))
     if sys.argv[1] in own:
         own[sys.argv[1]](*sys.argv[2:])

@@ -11,7 +11,7 @@ from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
 
 class Case(NamedTuple):
-    """A function of `ours/survey/calls.py` or `pages.py`, one of `floors.py`, and the number of items."""
+    """A function of `survey/calls.py` or `pages.py`, one of `floors.py`, and the number of items."""
 
     call: str
     floor: str

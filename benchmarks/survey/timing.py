@@ -9,9 +9,9 @@ from statistics import median
 
 from django.db import connection, transaction
 
-from benchmarks.ours.survey import floors
-from benchmarks.ours.survey.floors import execute
-from benchmarks.ours.survey.tasks import BACKGROUND
+from benchmarks.survey import floors
+from benchmarks.survey.floors import execute
+from benchmarks.survey.tasks import BACKGROUND
 
 #: A case is repeated this often with each input, unless that would take longer than this.
 _REPEATS, _SECONDS = 7, 3.0
@@ -25,7 +25,7 @@ _STATEMENTS = """
 
 def survey(call, floor, small, large):
     """Store the figures in `bench_figure`."""
-    case, plainest = resolve_name(f"benchmarks.ours.survey.{call}"), getattr(floors, floor)
+    case, plainest = resolve_name(f"benchmarks.survey.{call}"), getattr(floors, floor)
     for each in case, plainest:  # imports what they need
         _measure(each, int(small))
     for size, count in ("small", int(small)), ("large", int(large)):

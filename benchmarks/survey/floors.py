@@ -16,8 +16,8 @@ from django.http import JsonResponse
 from django.test import Client
 from django.urls import include, path
 
-from benchmarks.ours.survey.tasks import for_each, new_lines, new_mails, new_tasks, new_users, own_rows, plain
 from benchmarks.peers.shared import harness
+from benchmarks.survey.tasks import for_each, new_lines, new_mails, new_tasks, new_users, own_rows, plain
 from django_dhara import enqueue_many
 
 

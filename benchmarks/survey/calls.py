@@ -9,8 +9,8 @@ from django.core.mail import send_mass_mail
 from django.core.management import call_command
 
 import django_dhara as dhara
-from benchmarks.ours.survey import floors, tasks
-from benchmarks.ours.survey.tasks import celery_task, for_each, new_lines, new_tasks, plain
+from benchmarks.survey import floors, tasks
+from benchmarks.survey.tasks import celery_task, for_each, new_lines, new_tasks, plain
 from django_dhara.contrib import celery
 from django_dhara.errors import PayloadTooLarge
 from django_dhara.testing import assert_enqueued, run_all

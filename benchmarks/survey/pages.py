@@ -5,9 +5,9 @@ from functools import cache
 
 from django.test import Client
 
-from benchmarks.ours.survey import calls, tasks
-from benchmarks.ours.survey.floors import request
-from benchmarks.ours.survey.tasks import new_lines, new_tasks, plain
+from benchmarks.survey import calls, tasks
+from benchmarks.survey.floors import request
+from benchmarks.survey.tasks import new_lines, new_tasks, plain
 from django_dhara import enqueue_many
 from django_dhara.access import tokens
 from django_dhara.testing import run_all

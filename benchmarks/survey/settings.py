@@ -7,9 +7,9 @@ from benchmarks.ours.admin_settings import DATABASES, TASKS
 
 os.environ["DHARA_PREPARED_ENQUEUES"] = "0"
 DATABASES["default"]["OPTIONS"] = {"options": "-c jit=on"}  # the default, which the suite's server turns off
-ROOT_URLCONF = "benchmarks.ours.survey.floors"
+ROOT_URLCONF = "benchmarks.survey.floors"
 MAILERS = {
     "default": {"BACKEND": "django_dhara.mail.EmailBackend", "OPTIONS": {"using": "memory"}},
     "memory": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"},
 }
-TASKS["hooked"] = {**TASKS["default"], "OPTIONS": {"HOOKS": ["benchmarks.ours.survey.tasks.RequestId"]}}
+TASKS["hooked"] = {**TASKS["default"], "OPTIONS": {"HOOKS": ["benchmarks.survey.tasks.RequestId"]}}
