@@ -203,10 +203,11 @@ def burst(count: str) -> None:
 if __name__ == "__main__":
     own: dict[str, Any] = {"claims": claims, "feed": feed, "pace": pace, "fleet": fleet, "burst": burst}
     own["listeners"] = listeners
-    own["survey"] = lambda *words: resolve_name("benchmarks.survey.timing:survey")(*words)
     own["startup"] = lambda: startup.measure("dhara", harness.DSN, harness.django_database(0))
     if sys.argv[1] in own:
         own[sys.argv[1]](*sys.argv[2:])
+    elif sys.argv[1] == "survey":
+        resolve_name("benchmarks.survey.timing:survey")(*sys.argv[2:])
     elif sys.argv[1] in _ELSEWHERE:
         resolve_name(f"benchmarks.ours.{_ELSEWHERE[sys.argv[1]]}:{sys.argv[1]}")(*sys.argv[2:])
     else:

@@ -114,12 +114,14 @@ class ClaimView(NamedTuple):
             scanned from their beginning.
         places: the first pending task of each known lane in the last scan, as JSON.
         is_crowded: there are many idle lanes, so only those with a task in the next `NEAR_SECONDS` are looked for.
+        finds_lanes: if False, other lanes are only looked for if one in `places` has a due task.
         skipped: paths of functions whose due tasks the new positions may pass.
     """
 
     since: str = "-infinity"
     places: str = "[]"
     is_crowded: bool = False
+    finds_lanes: bool = True
     skipped: Sequence[str] = ()
 
     @property
@@ -247,6 +249,7 @@ def _build_parameters(
         "since": view.since,
         "places": view.places,
         "horizon": NEAR_SECONDS if view.is_crowded else None,
+        "finds_lanes": view.finds_lanes,
         "skipped": array(view.skipped),
     }
 

@@ -7,6 +7,11 @@ IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
 #: A lane is only found if it has such a task. The index checks this itself, and so skips idle lanes quickly.
 _IN_VIEW = """run_at >= %(since)s::timestamptz
     AND run_at <= coalesce(statement_timestamp() + make_interval(secs => %(horizon)s::float8), 'infinity')"""
+#: Before a claim takes a task, it has to know all lanes, because another one may have a more urgent task.
+_FINDS_LANES = f"""(%(finds_lanes)s OR EXISTS (SELECT FROM place CROSS JOIN LATERAL (
+    SELECT FROM dhara_task WHERE {IN_READY_INDEX} AND queue = place.queue AND priority = place.priority
+        AND (run_at, id) >= (place.run_at, place.id) AND run_at <= statement_timestamp()
+    ORDER BY run_at, id LIMIT 1) AS due))"""
 
 #: Finds the (queue, priority) pairs that have pending tasks, called lanes.
 #:
@@ -23,7 +28,7 @@ NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
           UNION ALL SELECT unnest(%(queues)s::text[]), (-101)::smallint) AS edge
 ),
 lane(queue, priority, run_at, id, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap WHERE {_FINDS_LANES}
     UNION ALL
     SELECT lane.queue, next.priority, next.run_at, next.id, lane.until
     FROM lane CROSS JOIN LATERAL (
@@ -38,7 +43,7 @@ ALL_QUEUE_LANES = f"""gap AS MATERIALIZED (
     WINDOW edges AS (ORDER BY queue, priority)
 ),
 lane(queue, priority, run_at, id, until_queue, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap
+    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap WHERE {_FINDS_LANES}
     UNION ALL
     SELECT next.queue, next.priority, next.run_at, next.id, lane.until_queue, lane.until
     FROM lane CROSS JOIN LATERAL (

@@ -64,7 +64,8 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
         # Log this instead of calling warnings.warn(). The expression often comes from a customer, and a warnings filter
         # could turn the warning into an exception.
         log_lines.SCHEDULE_MISLEADING.log_throttled(warning, schedule=name, reason=warning)
-    return get(name, backend=backend.alias)
+    with hooks.as_captured(call._bound_in, call.task, backend.settings):  # noqa: SLF001 - the name is that tenant's
+        return get(name, backend=backend.alias)
 
 
 @blocking()

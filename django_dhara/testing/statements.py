@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import psycopg
@@ -31,8 +32,11 @@ class Statements:
 
     def __call__(self, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         connection = connections[self._alias]
+        # Without statistics, as in a new test database, the server would spend a fifth of a second compiling a claim.
+        may_compile = "dhara:claim" in statement and not self._is_preparing
         try:
-            rows = sql.run(connection, statement, parameters, prepare=self._is_preparing)
+            with sql.without_jit(self._alias) if may_compile else nullcontext():
+                rows = sql.run(connection, statement, parameters, prepare=self._is_preparing)
         except DatabaseError as error:
             if connection.in_atomic_block or not isinstance(error.__cause__, psycopg.errors.InvalidSqlStatementName):
                 raise

@@ -7,7 +7,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.urls import reverse
 
-from django_dhara import Topic, Unique, cancel, enqueue_many, hooks, on, publish, revive, send, task
+from django_dhara import Topic, Unique, cancel, enqueue_many, hooks, on, publish, revive, schedules, send, task
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import ArgumentsError, Cancel, Discard, IdempotencyConflict, KeyCanceled
 from django_dhara.events import topics
@@ -112,6 +112,14 @@ def test_a_bound_call_is_refused_if_its_tenant_is_unknown(scoped):
 def test_a_bound_tenant_is_compared_in_its_stored_form(scoped):
     with tenant(("eu", 7)):
         assert not enqueue_many([keyed.bind()])[0].duplicate
+
+
+def test_a_schedule_belongs_to_the_tenant_of_its_bound_call(scoped):
+    with tenant("acme"):
+        call = export.bind()
+    schedule = schedules.set("daily", 86_400, call)
+    with tenant("acme"):
+        assert schedules.get("daily") == schedule
 
 
 def use_as_library(monkeypatch):

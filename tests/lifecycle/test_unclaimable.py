@@ -137,6 +137,8 @@ def test_a_crowded_view_keeps_only_the_lanes_that_are_long_or_soon_due(claimer):
     assert claimer.result.due_in == NEAR_SECONDS
     a_task(queue="idle 7", run_at=ahead(NEAR_SECONDS - 1))
     claimer.claim(after=0)
+    assert claimer.lanes == {"long"}
+    claimer.claim(after=claim_scope.MAX_CROWDED_SECONDS)
     assert claimer.lanes == {"long", "idle 7"}
     assert claimer.result.due_in < NEAR_SECONDS
     Task.objects.all().delete()

@@ -12,6 +12,7 @@ from django.test.utils import CaptureQueriesContext
 from django_dhara import Flow, Limit, Unique, batch, cancel, chain, enqueue_many, revive, search, task
 from django_dhara.models import Task
 from django_dhara.operate import bulk
+from django_dhara.testing import run_all
 from tests.app.models import Parcel
 from tests.app.tasks import add
 
@@ -113,6 +114,7 @@ def prune(count):
         (revive_batch, "revive"),
         (lambda count: partial(cancel, batch(calls(count), then=add.bind(0, 0))), "job_members"),
         (prune, "remove"),
+        (lambda count: enqueue_many(calls(2)) and run_all, "claim"),
     ],
     ids=[
         "revive",
@@ -122,6 +124,7 @@ def prune(count):
         "reviving a batch",
         "canceling a batch",
         "dhara_prune",
+        "run_all",
     ],
 )
 def test_a_statement_about_many_tasks_is_not_compiled(commits, case, tag):

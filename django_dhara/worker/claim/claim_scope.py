@@ -14,8 +14,8 @@ usually goes back only to a recent time. *Whole* scans, which read the index fro
 they find tasks that the others have missed. The tasks of functions that the worker lacks are passed in the same way as
 dead entries, but then a whole scan comes at least every `MAX_PAUSE_SECONDS`.
 
-If many lanes have nothing to do, the view is *crowded*, and has no positions in them. A claim passes their index
-entries without stopping. Now and then, it reads every lane again, to count the idle ones and find long ones.
+If many lanes have nothing to do, the view is *crowded*, and has no positions in them. Only full scans, and claims that
+can take a task, then look for further lanes. Now and then, one reads every lane, to count idle ones and find long ones.
 
 When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
 scan past all of their waiting tasks. If it finds nothing, the next such claim is also delayed in proportion to its
@@ -51,6 +51,8 @@ BACKOFF = 4
 MAX_BACKOFF, MAX_BACKOFF_SECONDS = 64, 300.0
 #: The shortest full scans find the tasks that have committed up to this many seconds late.
 RECENT_SECONDS = 2.0
+#: In a crowded view, the pause between full scans is this many times as long, but not above the maximum.
+CROWDED_FACTOR, MAX_CROWDED_SECONDS = 10, 0.25
 #: Tasks of unknown functions make whole scans rare only if such a scan takes longer than this.
 SLOW_SCAN_SECONDS = 0.02
 
@@ -156,8 +158,9 @@ class ClaimScope:
         self._was_full_scan = view.is_whole or self._claimed_at >= self.full_scan_at or is_second_try
         if self._was_full_scan and not view.is_whole:
             view = view._replace(since=self._full_scans.next_since(self._claimed_at))
-        if view.is_crowded and self._claimed_at >= self._recount_at:
-            view = view._replace(is_crowded=False)
+        if view.is_crowded:
+            is_recount = self._claimed_at >= self._recount_at
+            view = view._replace(is_crowded=not is_recount, finds_lanes=is_recount or self._was_full_scan)
         self._was_whole, self._was_crowded = view.is_whole, view.is_crowded
         return view
 
@@ -205,6 +208,8 @@ class ClaimScope:
             if not self.has_old_snapshot:
                 scans.whole_at = min(scans.whole_at, now + MAX_PAUSE_SECONDS)
         stretched = scans.record(result.view.since, pause, now)
+        if self._was_crowded:
+            stretched = max(stretched, min(pause * CROWDED_FACTOR, MAX_CROWDED_SECONDS))
         # If the scan was early, the rest of the previous pause is added.
         self.full_scan_at = min(max(now, self.full_scan_at) + stretched, now + MAX_PAUSE_SECONDS)
 
