@@ -1,5 +1,7 @@
 """A long `run_all()` prepares its statements, and leaves the test's session as it was."""
 
+import re
+
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -33,12 +35,12 @@ def enqueue(count=MANY):
 
 
 @pytest.mark.usefixtures("db")
-def test_each_task_takes_six_statements_besides_its_savepoints():
+def test_each_task_takes_six_statements_besides_savepoints_and_settings():
     def count_statements(tasks):
         enqueue(tasks)
         with CaptureQueriesContext(connection) as queries:
             assert len(run_all()) == tasks
-        return sum(query["sql"] != "SELECT 1" and "SAVEPOINT" not in query["sql"] for query in queries)
+        return sum(not re.search("^SELECT 1$|SAVEPOINT|'jit'", query["sql"]) for query in queries)
 
     assert count_statements(MANY + 2) - count_statements(2) == 6 * MANY
 
