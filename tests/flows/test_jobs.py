@@ -533,4 +533,4 @@ def test_running_parts_are_locked_last_and_the_statements_do_not_grow_with_the_j
         assert [running.id.hex in statement.replace("-", "") for statement in cancels] == [False, True]
         return len(queries)
 
-    assert cancel_job(5) == cancel_job(300)
+    assert cancel_job(15) == cancel_job(300)  # both are large enough to turn JIT off
