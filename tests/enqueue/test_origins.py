@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from inspect import signature
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
+from unittest import mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -64,10 +65,10 @@ class Tenant(Hook):
 
 
 class NewTenant(Hook):
-    key_scope = "tenant"
+    key_scope, current = "tenant", None
 
     def metadata(self, task):
-        return {"tenant": str(uuid4())}
+        return {"tenant": self.current}
 
 
 def backoff(error, result):
@@ -162,6 +163,7 @@ OPTIONS = {
             lambda rows: len({(row.metadata or {}).get("tenant") for row in rows}) == 2,
             task={"unique": Unique(compare="none")},
             settings={"HOOKS": [f"{__name__}.NewTenant"]},
+            context=lambda: mock.patch.object(NewTenant, "current", str(uuid4())),
             calls=2,
         ),
     ),
