@@ -226,7 +226,7 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[Execute]
             )
             yield on(alias)
             if is_nested:  # otherwise the settings are reset when the transaction ends
-                _set_local(alias, previous_values, "%(statement_timeout)s::text")
+                _set_local(alias, previous_values)
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "57014":
             raise
@@ -239,7 +239,7 @@ _SHORTER_TIMEOUT = """CASE WHEN current_setting('statement_timeout') = '0' THEN 
         current_setting('statement_timeout')::interval, %(statement_timeout)s::text::interval)))::int::text END"""
 
 
-def _set_local(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str]:
+def _set_local(alias: str, settings: Mapping[str, str], timeout: str = "%(statement_timeout)s::text") -> dict[str, str]:
     """Change settings for this transaction. Returns the previous values, so that a nested block can restore them."""
     names = ", ".join(f"current_setting('{name}')" for name in settings)
     values = {name: timeout if name == "statement_timeout" else f"%({name})s::text" for name in settings}
@@ -257,10 +257,10 @@ def without_jit(alias: str) -> Iterator[None]:
     """Open an atomic block, without a savepoint, in which the server does not compile statements."""
     is_nested = not transaction.get_autocommit(using=alias)
     with transaction.atomic(using=alias, savepoint=False):
-        previous_values = _set_local(alias, {"jit": "off"}, "")
+        previous_values = _set_local(alias, {"jit": "off"})
         yield
         if is_nested:
-            _set_local(alias, previous_values, "")
+            _set_local(alias, previous_values)
 
 
 def run_without_jit(alias: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
