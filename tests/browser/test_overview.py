@@ -108,7 +108,7 @@ def test_a_refresh_changes_what_differs_and_leaves_the_rest_alone(browse, aftern
         }""")
         before = page.locator("#dhara-table-queues tbody tr >> nth=0").inner_text()
         for _ in range(7):
-            a_task(function=MAIL, queue="email", run_at=ago(200))
+            a_task(function="tests.app.tasks.add", queue="email", run_at=ago(200))
         a_minute(0, queue="email", function=MAIL, completed=900, run_histogram={"20": 900}, wait_histogram={"3": 900})
         page.wait_for_selector(".dhara-attention >> text=67 ready")
         assert page.locator("#dhara-table-queues tbody tr >> nth=0").inner_text() != before

@@ -9,6 +9,7 @@ import random
 from datetime import timedelta
 from functools import wraps
 from math import inf
+from uuid import UUID
 
 from django_dhara import enqueue_many
 from tests.chaos.faults.batches import wait_if_trapped
@@ -55,7 +56,7 @@ def _record_batches():
 
     @wraps(run_batch)
     def runs_batch(self, claims, *args):
-        runs = [[str(claim.id), claim.lease] for claim in (Claim(*values) for values in claims)]
+        runs = [[str(UUID(int=claim.id)), claim.lease] for claim in (Claim(*values) for values in claims)]
         event("batch" if len(runs) > 1 else "single run", runs=runs)
         self.chaos_is_in_batch = len(runs) > 1
         run_batch(self, claims, *args)
