@@ -21,7 +21,7 @@ from django.views.decorators.http import require_safe
 
 from django_dhara.access import gate
 from django_dhara.conf.shards import all_shards
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.views import login_not_required, non_atomic_view
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
@@ -133,7 +133,7 @@ def _time_limited_execute(alias: str) -> sql.Execute:
     """Return a function that runs statements on the request's connection, with a time limit for each."""
 
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-        with sql.time_limit(alias, STATEMENT_SECONDS):
+        with tuning.time_limit(alias, STATEMENT_SECONDS):
             return sql.on(alias)(statement, parameters)
 
     return execute

@@ -16,6 +16,7 @@ from django.utils import timezone
 
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.database import sql
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.encoding import calls, notes, payload, stored_options
 from django_dhara.errors import UnknownFunction
 from django_dhara.hooks import TENANT_SCHEMA, TENANTS, library_hooks
@@ -237,7 +238,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     from django.db.models.expressions import RawSQL
 
     columns = {"text": RawSQL(_PAYLOAD, (), Field()), "history": RawSQL(_HISTORY, (), Field())}  # noqa: S611
-    with sql.explain_setup_errors(rows.db):
+    with explain_setup_errors(rows.db):
         task_rows: list[Any] = list(rows.annotate(**columns).defer("payload"))
     return ((row, _to_result(row, row.text, row.history, imports=imports)) for row in task_rows)
 

@@ -451,7 +451,7 @@ EXAMPLES = {
 }
 
 
-def _trouble(trouble: doctor.ProblemType) -> str:
+def _trouble(trouble: doctor.FindingType) -> str:
     remedy = trouble.remedy.format(**EXAMPLE | EXAMPLES.get(trouble.id, {}))
     parts = [
         "\n\n".join(lines) if is_text else "```text\n{}\n```".format("\n".join(lines))

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from uuid import UUID
 
 from django_dhara.access import redaction
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.encoding.masking import MASK
 from django_dhara.flows import explain
 from django_dhara.humanize import isolate_name
@@ -32,9 +32,9 @@ def waits_for(alias: str, task: Task) -> str | None:
     if task.state != State.HELD:
         return None
     try:
-        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
+        with tuning.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
             text = explain.waits_for(alias, task.id)
-    except sql.TooSlow:
+    except tuning.TooSlow:
         return None
     if text and redaction.is_redacting():
         # Reload the task's limit keys (the `line` column), because a worker may have added keys since the task was

@@ -12,7 +12,7 @@ from django.http import HttpRequest
 
 from django_dhara.admin_urls import PARAMETER, query_params
 from django_dhara.database import sql
-from django_dhara.database.sql import TooSlow, time_limit
+from django_dhara.database.tuning import TooSlow, time_limit
 from django_dhara.tasks.backends import database_aliases
 
 __all__ = [

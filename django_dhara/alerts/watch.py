@@ -19,7 +19,7 @@ from django_dhara import stats
 from django_dhara.alerts import evidence, outbox, wording
 from django_dhara.alerts.incidents import LEVELS, Alert, Incident, Tracker, subject_of
 from django_dhara.conf import project
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.database.sql import Execute
 from django_dhara.humanize import isolate_name
 from django_dhara.models import AlertState
@@ -75,9 +75,9 @@ def check(database: str) -> None:
 def _read(database: str, read: Callable[[], _Result]) -> _Result | None:
     """Return None if the query takes too long, because a missing detail must not hold up an alert."""
     try:
-        with sql.time_limit(database, LIMIT_SECONDS, jit="off"):
+        with tuning.time_limit(database, LIMIT_SECONDS, jit="off"):
             return read()
-    except sql.TooSlow:
+    except tuning.TooSlow:
         log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts="details")
         return None
 

@@ -14,7 +14,8 @@ from django.http import Http404, HttpRequest, HttpResponse, UnreadablePostError
 from django.utils.log import log_response
 from ninja.errors import ValidationError
 
-from django_dhara.database import sql
+from django_dhara.database import tuning
+from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.errors import IsolationError
 from django_dhara.telemetry import log_lines
 
@@ -130,7 +131,7 @@ def from_exception(error: BaseException) -> Problem | None:
 
 def _from_database_error(error: BaseException) -> Problem | None:
     match error:
-        case sql.TooSlow():
+        case tuning.TooSlow():
             return unavailable_error(
                 "The query timed out, or was blocked by another transaction's lock. Try again, or request less data."
             )
@@ -139,7 +140,7 @@ def _from_database_error(error: BaseException) -> Problem | None:
         case OperationalError() | InterfaceError() | InternalError() | psycopg.OperationalError():
             _log_throttled(type(error.__cause__ or error).__name__)
             return unavailable_error("The database is unreachable or read-only. Try again.")
-        case ProgrammingError() if sql.is_not_migrated(error):
+        case ProgrammingError() if is_not_migrated(error):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
             return unavailable_error("The database is not fully migrated. Run `manage.py migrate`.")
     return None

@@ -12,7 +12,7 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.encoding.payload import plain
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import dhara_backends
@@ -55,7 +55,7 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
 
 def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[object]:
     """Return a transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
-    return sql.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
+    return tuning.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 
 
 def allowed_functions(caller: Caller) -> list[str]:

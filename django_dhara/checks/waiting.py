@@ -1,4 +1,4 @@
-"""Reports the waiting tasks and the schedules that this code cannot run; see `stats/compatibility.py`."""
+"""Reports the waiting tasks and the schedules that this code cannot run; see `mismatches.py`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from django.db import DatabaseError
 from django_dhara import conf
 from django_dhara.backend import DharaBackend
 from django_dhara.checks.steps import find_changed_steps
-from django_dhara.database import sql
-from django_dhara.stats.compatibility import QUERY_SECONDS, REMEDIES, Mismatch, compare
+from django_dhara.database import sql, tuning
+from django_dhara.database.setup_errors import is_not_migrated
+from django_dhara.mismatches import QUERY_SECONDS, REMEDIES, Mismatch, compare
 
 _IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "backend": "dhara.E028"}
 _KEEP_STEPS = "They would die when they wake. Keep their old path, depending on context.task_result.enqueued_at."
@@ -20,7 +21,7 @@ _KEEP_STEPS = "They would die when they wake. Keep their old path, depending on 
 
 def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iterator[CheckMessage]:
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-        with sql.time_limit(database, QUERY_SECONDS, jit="off"):
+        with tuning.time_limit(database, QUERY_SECONDS, jit="off"):
             return sql.on(database)(statement, parameters)
 
     is_first = True
@@ -33,9 +34,9 @@ def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iter
             yield from _report(report.mismatches.values(), place)
             for change in find_changed_steps(execute, backend.alias):
                 yield Warning(change, _KEEP_STEPS, place, "dhara.W032")
-        except (DatabaseError, sql.TooSlow) as error:
+        except (DatabaseError, tuning.TooSlow) as error:
             message = f"The waiting tasks could not be compared with the code: {error.__cause__ or error}"
-            advice = "; run `manage.py migrate` first." * sql.is_not_migrated(error)
+            advice = "; run `manage.py migrate` first." * is_not_migrated(error)
             yield Warning(message.splitlines()[0] + advice, hint="Run the check again.", obj=place, id="dhara.W024")
             continue
         if gaps := "; ".join(report.gaps):

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import psycopg
 
-from django_dhara.database.sql import Execute, migration_files
+from django_dhara.database.setup_errors import migration_files
+from django_dhara.database.sql import Execute
 
 #: The format of the tables; see "Table formats" in CONTRIBUTING.md. Each new task stores it.
 TABLE_FORMAT = 7

@@ -13,7 +13,7 @@ from django.utils.log import log_response
 from django.utils.translation import gettext as _
 from psycopg.errors import UndefinedTable
 
-from django_dhara.database.sql import is_not_migrated
+from django_dhara.database.setup_errors import is_not_migrated
 
 P = ParamSpec("P")
 

@@ -1,4 +1,4 @@
-"""`ProblemType` describes a kind of problem that the doctor can detect. `Finding` is an occurrence of one."""
+"""`FindingType` describes a kind of problem that the doctor can detect. `Finding` is an occurrence of one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Severity(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ProblemType:
+class FindingType:
     """A kind of problem that the doctor can detect. docs/reference/doctor.md has a section for each.
 
     Args:

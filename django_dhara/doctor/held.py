@@ -14,25 +14,25 @@ from django.utils import translation
 
 from django_dhara.doctor import queues
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_duration
 from django_dhara.humanize import strip_isolates
 from django_dhara.stats import breakers, current, held_problems, throttled
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.held_problems import HeldProblem
 
-NOT_SERVED = ProblemType(
+NOT_SERVED = FindingType(
     "dhara.D100", Severity.ERROR,
     "Held tasks are waiting in a queue that no worker serves",
     "They will never start, even if their limits allow it.",
     "manage.py dhara_worker --backend {backend} --queues {queue}",
 )  # fmt: skip
-UNKNOWN_LIMIT = ProblemType(
+UNKNOWN_LIMIT = FindingType(
     "dhara.D101", Severity.WARNING,
     "Tasks are waiting under a limit that no live worker declares",
     "The workers are running a different version of the code.",
     "Deploy this version of the code to the workers that serve the queue {queue}.",
 )  # fmt: skip
-LIMIT_BACKLOG = ProblemType(
+LIMIT_BACKLOG = FindingType(
     "dhara.D102", Severity.WARNING,
     "Tasks have waited under a limit for more than an hour",
     "Either tasks are arriving faster than the limit allows, stuck tasks are holding its permits, or all workers are "
@@ -40,32 +40,32 @@ LIMIT_BACKLOG = ProblemType(
     "In the admin, open the limits of {function}, and see which tasks hold the permits.\n"
     "Raise the limit there. If no limit has been reached, start more workers.",
 )  # fmt: skip
-FORGOTTEN_PAUSE = ProblemType(
+FORGOTTEN_PAUSE = FindingType(
     "dhara.D103", Severity.WARNING,
     "A function or a limit has been paused for more than an hour",
     "Tasks are waiting, and the pause has no end time. It survives restarts and deployments.",
     "manage.py dhara_resume --backend {backend} {subject}",
 )  # fmt: skip
-UPSTREAM_DEAD = ProblemType(
+UPSTREAM_DEAD = FindingType(
     "dhara.D104", Severity.WARNING,
     "Tasks are waiting for dead tasks",
     "Their flows cannot continue. When the retention period of the dead tasks ends, the waiting tasks are canceled.",
     "In the admin, read the errors of {function}. Retry its dead tasks, or delete them to cancel the waiting tasks.",
 )  # fmt: skip
 _THROTTLED_REMEDY = "Check the quota and status of the service that {function} calls, and lower its rate if necessary."
-THROTTLED = ProblemType(
+THROTTLED = FindingType(
     "dhara.D105", Severity.ERROR,
     "A function keeps being throttled, and completes no runs",
     "The service may be refusing every request. A snooze uses no attempt, so the tasks can wait forever.",
     _THROTTLED_REMEDY,
 )  # fmt: skip
-LONG_THROTTLE = ProblemType(
+LONG_THROTTLE = FindingType(
     "dhara.D106", Severity.WARNING,
     "A function is waiting for a long throttle",
     "It completes no runs until then.",
     _THROTTLED_REMEDY,
 )  # fmt: skip
-BREAKER_OPEN = ProblemType(
+BREAKER_OPEN = FindingType(
     "dhara.D107", Severity.ERROR,
     "A breaker is open, or most of its keys are failing",
     "Its tasks wait until a probe succeeds. If many keys fail together, the fault is probably on your side.",

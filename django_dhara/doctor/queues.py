@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.maintenance.pruner import get_retention_periods
 from django_dhara.models import SUSPECTED
@@ -15,7 +15,7 @@ from django_dhara.stats import current, failures
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.collected import count_collected
 
-NOT_SERVED = ProblemType(
+NOT_SERVED = FindingType(
     "dhara.D081", Severity.ERROR,
     "Tasks are waiting in a queue that no worker serves",
     "They will not run until a worker serves the queue. Draining workers do not count, as they accept no new tasks.",
@@ -33,7 +33,7 @@ def check_unserved_queues(case: BackendContext) -> Iterator[Finding]:
         yield NOT_SERVED.finding(description, backend=case.alias, queues=",".join(waits))
 
 
-PAUSED = ProblemType(
+PAUSED = FindingType(
     "dhara.D082", Severity.WARNING,
     "Tasks are waiting in a paused queue",
     "They will not run until the queue is resumed. A pause survives restarts and deployments.",
@@ -48,7 +48,7 @@ def check_paused_queues(case: BackendContext) -> Iterator[Finding]:
         yield PAUSED.finding(description, queue=queue, backend=case.alias)
 
 
-BACKLOG = ProblemType(
+BACKLOG = FindingType(
     "dhara.D083", Severity.ERROR,
     "Ready tasks have been waiting for a long time",
     "Tasks are arriving faster than this queue's workers can finish them, or some functions take too long.",
@@ -62,7 +62,7 @@ def check_backlog(case: BackendContext) -> Iterator[Finding]:
         yield BACKLOG.finding(description, queue=queue, seconds=seconds)
 
 
-COLLECTED_OVERDUE = ProblemType(
+COLLECTED_OVERDUE = FindingType(
     "dhara.D099", Severity.ERROR,
     "Collected values are not becoming tasks",
     "Any worker of the backend turns them into tasks, so there is none, or its statements fail.",
@@ -77,7 +77,7 @@ def check_collected_values(case: BackendContext) -> Iterator[Finding]:
         yield COLLECTED_OVERDUE.finding(f"values are overdue in {format_list(queues)}", backend=case.alias)
 
 
-SUSPECTS = ProblemType(
+SUSPECTS = FindingType(
     "dhara.D084", Severity.WARNING,
     "Tasks were running when a worker died",
     "One of these tasks may have crashed the worker. Workers retry each of them in a child process, and run them one "
@@ -98,7 +98,7 @@ def check_suspects(case: BackendContext) -> Iterator[Finding]:
         yield SUSPECTS.finding(format_list([f"{row.n} of {row.function}" for row in rows]))
 
 
-DEAD_TASK_SPIKE = ProblemType(
+DEAD_TASK_SPIKE = FindingType(
     "dhara.D085", Severity.WARNING,
     "Many more tasks than usual are being marked DEAD",
     "These tasks did not complete and will not be retried automatically. The query below lists only the tasks that are "
@@ -137,19 +137,19 @@ def _count_resolved(case: BackendContext) -> int:
 
 
 _FAILING_REMEDY = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
-MOSTLY_FAILING = ProblemType(
+MOSTLY_FAILING = FindingType(
     "dhara.D088", Severity.ERROR,
     "At least half of a function's runs are failing",
     "The function's tasks are delayed, and are marked DEAD once they run out of attempts.",
     _FAILING_REMEDY,
 )  # fmt: skip
-OFTEN_FAILING = ProblemType(
+OFTEN_FAILING = FindingType(
     "dhara.D089", Severity.WARNING,
     "At least 10% of a function's runs are failing",
     "The function's tasks are delayed by retries.",
     _FAILING_REMEDY,
 )  # fmt: skip
-KEEPS_FAILING = ProblemType(
+KEEPS_FAILING = FindingType(
     "dhara.D098", Severity.WARNING,
     "Tasks keep failing",
     "They will be DEAD once they run out of attempts.",
@@ -169,7 +169,7 @@ def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
             yield KEEPS_FAILING.finding(description, function=each.function)
 
 
-NOT_RESCUED = ProblemType(
+NOT_RESCUED = FindingType(
     "dhara.D086", Severity.ERROR,
     "Runs with expired leases are not being rescued",
     "Their workers are gone, and no other worker is rescuing them: either all workers use --no-reap, or none is alive.",
@@ -185,7 +185,7 @@ def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
         yield NOT_RESCUED.finding(description, backend=case.alias)
 
 
-NOT_PRUNED = ProblemType(
+NOT_PRUNED = FindingType(
     "dhara.D087", Severity.WARNING,
     "Finished tasks are not being deleted on time",
     "No worker is pruning, or tasks finish faster than they are deleted. The table, its indexes and its backups will "

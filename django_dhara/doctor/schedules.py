@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity
+from django_dhara.doctor.finding import Finding, FindingType, Severity
 from django_dhara.stats import schedules
 from django_dhara.stats.schedules import ScheduleProblem
 
 _LATE_CONSEQUENCE = (
     "The schedule's tasks are not starting. Missed runs are made up later, if the schedule's options allow it."
 )
-NO_WORKER = ProblemType(
+NO_WORKER = FindingType(
     "dhara.D090", Severity.ERROR,
     "A schedule is late, and no worker is alive",
     _LATE_CONSEQUENCE,
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
-NO_FUNCTION = ProblemType(
+NO_FUNCTION = FindingType(
     "dhara.D091", Severity.ERROR,
     "A schedule is late, and its function is missing from this codebase",
     _LATE_CONSEQUENCE,
@@ -27,13 +27,13 @@ NO_FUNCTION = ProblemType(
     "Otherwise deploy the code that has the function, or remove the schedule:\n"
     "django_dhara.schedules.remove({name!r}, backend={backend!r})",
 )  # fmt: skip
-LATE_WITH_WORKERS = ProblemType(
+LATE_WITH_WORKERS = FindingType(
     "dhara.D092", Severity.ERROR,
     "A schedule is late even though workers are alive",
     f"{_LATE_CONSEQUENCE} The workers may be running code that does not have the function.",
     "Deploy this version of the code to the workers, and check their logs.",
 )  # fmt: skip
-FAILED = ProblemType(
+FAILED = FindingType(
     "dhara.D096", Severity.ERROR,
     "A schedule is late because a worker could not start it",
     f"{_LATE_CONSEQUENCE} The schedule's time zone may not be installed on the worker, or its stored options may no "
@@ -57,7 +57,7 @@ def check_late_schedules(case: BackendContext) -> Iterator[Finding]:
         )
 
 
-SKIPPING = ProblemType(
+SKIPPING = FindingType(
     "dhara.D093", Severity.WARNING,
     "A schedule keeps skipping slots",
     "Its previous task has not ended: it is running, or waiting for its next attempt or for a worker.",
@@ -72,13 +72,13 @@ def check_skipping_schedules(case: BackendContext) -> Iterator[Finding]:
         yield SKIPPING.finding(description, function=problem.function, skipped=problem.skipped)
 
 
-DEAD = ProblemType(
+DEAD = FindingType(
     "dhara.D094", Severity.WARNING,
     "A schedule's most recent tasks are dead",
     "These tasks did not complete, and the schedule's next tasks will probably fail too.",
     "In the admin, read the errors of {function}. Fix the cause, then retry the tasks.",
 )  # fmt: skip
-NO_ROW = ProblemType(
+NO_ROW = FindingType(
     "dhara.D097", Severity.WARNING,
     "A schedule starts no tasks, because an argument refers to a deleted row",
     "Its last task is DEAD for that reason, and each further task would be too.",
@@ -92,7 +92,7 @@ def check_dead_schedules(case: BackendContext) -> Iterator[Finding]:
         yield problem_type.finding(_describe_problem(problem), function=problem.function, number=problem.number)
 
 
-NO_SUBSCRIBERS = ProblemType(
+NO_SUBSCRIBERS = FindingType(
     "dhara.D095", Severity.INFO,
     "A topic has no subscribers",
     "An event was published in the last day, but it created no task. The topic's name may be misspelled.",

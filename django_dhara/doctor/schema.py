@@ -13,12 +13,12 @@ from django.db import connections, models
 
 from django_dhara.database import citus
 from django_dhara.doctor.context import DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_list
 
 #: SQL for the OIDs of the models' tables. A missing table gives NULL.
 _TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
-UNAPPLIED = ProblemType(
+UNAPPLIED = FindingType(
     "dhara.D030", Severity.ERROR,
     "Migrations are not applied",
     "Workers on this version will not run any tasks until these migrations are applied. Until then, the doctor "
@@ -32,7 +32,7 @@ def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
         yield UNAPPLIED.finding(f"{format_list(names)} not applied", database=case.database, migrations=names)
 
 
-CITUS_TABLES = ProblemType(
+CITUS_TABLES = FindingType(
     "dhara.D053", Severity.ERROR,
     "Citus manages tables of the queue",
     "The queue needs ordinary tables on the coordinator. On other tables its statements fail, and can crash the "
@@ -51,7 +51,7 @@ def check_citus_tables(case: DatabaseContext) -> Iterator[Finding]:
         yield CITUS_TABLES.finding(citus.describe(tables), command=command, tables=[table.name for table in tables])
 
 
-COLUMN_MISSING = ProblemType(
+COLUMN_MISSING = FindingType(
     "dhara.D032", Severity.ERROR,
     "A table or a column is missing, although its migration is applied",
     "Queries that use it will fail. The tables were probably changed manually, or only partially restored.",
@@ -89,7 +89,7 @@ def _format_statement(editor: Any, statement: object, values: Iterable[Any] | No
     return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
 
-EXTRA_COLUMN = ProblemType(
+EXTRA_COLUMN = FindingType(
     "dhara.D036", Severity.ERROR,
     "An additional column requires a value",
     "The column is NOT NULL and has no default. django_dhara does not set it, so inserting rows will fail.",
@@ -109,20 +109,20 @@ def check_extra_columns(case: DatabaseContext) -> Iterator[Finding]:
             yield EXTRA_COLUMN.finding(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
-INDEX_MISSING = ProblemType(
+INDEX_MISSING = FindingType(
     "dhara.D037", Severity.ERROR,
     "An index is missing",
     "Queries that rely on the index scan the whole table. If it is unique, duplicate keys are no longer rejected.",
     "{command}",
 )  # fmt: skip
-INDEX_INVALID = ProblemType(
+INDEX_INVALID = FindingType(
     "dhara.D038", Severity.ERROR,
     "An index is invalid",
     "CREATE INDEX CONCURRENTLY or REINDEX CONCURRENTLY did not finish. Every write updates the index, but no "
     "statement uses it.",
     "{command}",
 )  # fmt: skip
-EXTRA_INDEX = ProblemType(
+EXTRA_INDEX = FindingType(
     "dhara.D040", Severity.INFO,
     "The task table has an additional index",
     "Every task adds at least one entry to the index, and vacuum has to scan it. If it includes lease_until, every "
@@ -174,14 +174,14 @@ def _expected_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
             yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({names})"
 
 
-CONSTRAINT_MISSING = ProblemType(
+CONSTRAINT_MISSING = FindingType(
     "dhara.D041", Severity.WARNING,
     "A constraint is missing",
     "The database no longer rejects invalid rows that are written manually. A single such row can make every claim "
     "that reads it fail.",
     "{command}",
 )  # fmt: skip
-NOT_VALID = ProblemType(
+NOT_VALID = FindingType(
     "dhara.D042", Severity.WARNING,
     "A constraint was never validated",
     "Existing rows may violate the constraint. Claiming or finishing a task fails if it updates such a row.",
@@ -211,7 +211,7 @@ def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
             yield NOT_VALID.finding(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
 
 
-BAD_STORAGE_PARAMETERS = ProblemType(
+BAD_STORAGE_PARAMETERS = FindingType(
     "dhara.D043", Severity.WARNING,
     "A table's storage parameters are missing or too high",
     "These settings leave free space on each page, so that updated rows stay on their page, and start vacuum early, "
@@ -219,7 +219,7 @@ BAD_STORAGE_PARAMETERS = ProblemType(
     "ALTER TABLE {table}\n"
     "SET ({wanted});",
 )  # fmt: skip
-TABLE_AUTOVACUUM = ProblemType(
+TABLE_AUTOVACUUM = FindingType(
     "dhara.D044", Severity.ERROR,
     "Autovacuum is off for a table",
     "Every task leaves at least two dead rows behind. Without vacuum they pile up, and claiming tasks gets slower.",
@@ -265,27 +265,27 @@ def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
             yield BAD_STORAGE_PARAMETERS.finding(f"{table}: {description}", table=table, wanted=settings)
 
 
-UNLOGGED = ProblemType(
+UNLOGGED = FindingType(
     "dhara.D045", Severity.ERROR,
     "A table is UNLOGGED",
     "PostgreSQL empties the table after a crash, and does not replicate it to standbys.",
     "ALTER TABLE {table} SET LOGGED;",
 )  # fmt: skip
-ROW_SECURITY = ProblemType(
+ROW_SECURITY = FindingType(
     "dhara.D046", Severity.ERROR,
     "Row security hides rows from this role",
     "Unless a policy makes the tasks visible to this role, workers claim nothing and log no error.",
     "Connect as the owner of the table, or turn row security off:\n"
     "ALTER TABLE {table} DISABLE ROW LEVEL SECURITY;",
 )  # fmt: skip
-MISSING_PRIVILEGES = ProblemType(
+MISSING_PRIVILEGES = FindingType(
     "dhara.D047", Severity.ERROR,
     "This role lacks privileges on a table",
     "Your application cannot enqueue tasks and workers cannot claim them: both fail with a permission error.",
     "GRANT SELECT, INSERT, UPDATE, DELETE\n"
     "ON {table} TO {role};",
 )  # fmt: skip
-REFERENCED = ProblemType(
+REFERENCED = FindingType(
     "dhara.D048", Severity.WARNING,
     "A foreign key refers to the task table",
     "Writing a row with this foreign key locks the task that it refers to. A finished task cannot be deleted while a "
@@ -293,7 +293,7 @@ REFERENCED = ProblemType(
     "ALTER TABLE {table} DROP CONSTRAINT {name};\n"
     "In Django, use a models.UUIDField instead of the ForeignKey.",
 )  # fmt: skip
-TRIGGER = ProblemType(
+TRIGGER = FindingType(
     "dhara.D049", Severity.INFO,
     "The task table has a trigger",
     "The trigger runs for each changed task, inside statements that claim or finish about 1,000 tasks at once.",

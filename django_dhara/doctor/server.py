@@ -17,7 +17,7 @@ from django_dhara.database.notify import Listener
 from django_dhara.database.ownership import Ownership
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_count, format_duration
 from django_dhara.health import connection_limits
 from django_dhara.health.connection_limits import OWN_CONNECTIONS
 from django_dhara.lifecycle import QueueSelection
@@ -28,7 +28,7 @@ from django_dhara.tasks.shards import can_store
 #: The last day of support for each version, from postgresql.org/support/versioning.
 END_OF_LIFE = {15: date(2027, 11, 11), 16: date(2028, 11, 9), 17: date(2029, 11, 8), 18: date(2030, 11, 14)}
 
-SESSIONS_HIDDEN = ProblemType(
+SESSIONS_HIDDEN = FindingType(
     "dhara.D003", Severity.INFO,
     "This role cannot see the sessions of other roles",
     "The doctor may miss sessions that hold an old snapshot, a lock or the notification queue.",
@@ -44,19 +44,19 @@ def check_session_visibility(case: DatabaseContext) -> Iterator[Finding]:
         yield SESSIONS_HIDDEN.finding(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
 
 
-TOO_OLD = ProblemType(
+TOO_OLD = FindingType(
     "dhara.D010", Severity.ERROR,
     "PostgreSQL is older than the supported versions",
     "django_dhara is tested on PostgreSQL 15 and later.",
     "Upgrade the server to a version from 15 to 18.",
 )  # fmt: skip
-END_OF_LIFE_PASSED = ProblemType(
+END_OF_LIFE_PASSED = FindingType(
     "dhara.D011", Severity.WARNING,
     "This version of PostgreSQL is no longer maintained",
     "This version no longer receives fixes for security issues or for bugs that cause data loss.",
     "Upgrade the server with pg_upgrade, or follow your hosting provider's instructions.",
 )  # fmt: skip
-UNTESTED_ENGINE = ProblemType(
+UNTESTED_ENGINE = FindingType(
     "dhara.D026", Severity.WARNING,
     "This database engine is untested",
     "The queue's guarantees depend on PostgreSQL's row locks, advisory locks and notifications. CockroachDB and "
@@ -82,14 +82,14 @@ def check_server_version(case: DatabaseContext) -> Iterator[Finding]:
         yield END_OF_LIFE_PASSED.finding(f"PostgreSQL {row.text} is maintained until {end_of_life}", version=row.text)
 
 
-NOT_DURABLE = ProblemType(
+NOT_DURABLE = FindingType(
     "dhara.D012", Severity.ERROR,
     "A server crash can corrupt the database",
     "With fsync or full_page_writes off, a crash can leave partially written pages on disk.",
     "ALTER SYSTEM SET {name} = on;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
-ASYNC_COMMIT = ProblemType(
+ASYNC_COMMIT = FindingType(
     "dhara.D013", Severity.WARNING,
     "A server crash can lose enqueued tasks",
     "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the commits "
@@ -106,7 +106,7 @@ def check_durability(case: DatabaseContext) -> Iterator[Finding]:
         yield ASYNC_COMMIT.finding("synchronous_commit is off", undo=reset_instructions(case, "synchronous_commit"))
 
 
-AUTOVACUUM_OFF = ProblemType(
+AUTOVACUUM_OFF = FindingType(
     "dhara.D014", Severity.ERROR,
     "Autovacuum is off on the server",
     "Every task leaves at least two dead rows behind. Without vacuum they pile up, and claiming tasks gets slower.",
@@ -120,7 +120,7 @@ def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
             yield AUTOVACUUM_OFF.finding(f"{name} is off{note}", name=name, undo=reset_instructions(case, name))
 
 
-ISOLATION = ProblemType(
+ISOLATION = FindingType(
     "dhara.D015", Severity.WARNING,
     "The default isolation level is stricter than READ COMMITTED",
     "At this level, some operations fail with a serialization error instead of waiting for a conflicting session: "
@@ -137,7 +137,7 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
         yield ISOLATION.finding(f"default_transaction_isolation is '{level}'", undo=instructions)
 
 
-DATE_STYLE = ProblemType(
+DATE_STYLE = FindingType(
     "dhara.D028", Severity.ERROR,
     "The server returns times in a style that psycopg cannot read",
     "enqueue() raises an error after inserting the task, workers exit, and the doctor cannot run its other checks.",
@@ -153,7 +153,7 @@ def check_date_style(case: DatabaseContext) -> Iterator[Finding]:
         yield DATE_STYLE.finding(f"DateStyle is '{row.style}'", database=case.database, name=row.name)
 
 
-SHORT_TIMEOUT = ProblemType(
+SHORT_TIMEOUT = FindingType(
     "dhara.D016", Severity.WARNING,
     "A server timeout is too short",
     "Enqueuing waits until the commit is on disk. Finishing or canceling a task waits if another session has locked "
@@ -169,7 +169,7 @@ def check_short_timeouts(case: DatabaseContext) -> Iterator[Finding]:
             yield SHORT_TIMEOUT.finding(f"{name} is {value:g} ms", name=name, undo=reset_instructions(case, name))
 
 
-SESSION_TIMEOUT = ProblemType(
+SESSION_TIMEOUT = FindingType(
     "dhara.D017", Severity.WARNING,
     "A server timeout can terminate running tasks or listening sessions",
     "transaction_timeout and idle_in_transaction_session_timeout end the transaction of a function with atomic=True "
@@ -205,7 +205,7 @@ def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
             yield task.timeout or 0.0
 
 
-NO_IDLE_TIMEOUT = ProblemType(
+NO_IDLE_TIMEOUT = FindingType(
     "dhara.D018", Severity.INFO,
     "A forgotten transaction can stay open forever",
     "A session that is idle in a transaction holds its locks and prevents vacuum from removing dead rows until the "
@@ -225,7 +225,7 @@ def check_idle_timeout(case: DatabaseContext) -> Iterator[Finding]:
         yield NO_IDLE_TIMEOUT.finding(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
-TOO_FEW_CONNECTIONS = ProblemType(
+TOO_FEW_CONNECTIONS = FindingType(
     "dhara.D019", Severity.WARNING,
     "The workers may open more connections than the server allows",
     "Each worker may open a connection for each of its threads or child processes, and three of its own. Occasionally "
@@ -236,7 +236,7 @@ TOO_FEW_CONNECTIONS = ProblemType(
     "Alternatively, raise the limit and restart the server:\n"
     "ALTER SYSTEM SET max_connections = {wanted};",
 )  # fmt: skip
-CONNECTIONS_USED = ProblemType(
+CONNECTIONS_USED = FindingType(
     "dhara.D020", Severity.ERROR,
     "Almost all connections are in use",
     "Once they run out, the server refuses new connections. Your application then cannot enqueue tasks, and task "
@@ -270,7 +270,7 @@ def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
                 yield TOO_FEW_CONNECTIONS.finding(description, wanted=demand.connections + 20, most=row.max_allowed)
 
 
-ASYNC_CONNECTIONS = ProblemType(
+ASYNC_CONNECTIONS = FindingType(
     "dhara.D029", Severity.WARNING,
     "Async functions may use up the connections",
     "An `async def` function keeps its connection from its first query until it ends, unless ASYNC_CONNECTIONS makes "
@@ -304,7 +304,7 @@ def _count_worker_connections(backend: BackendContext) -> Iterator[tuple[int, in
         yield slots + OWN_CONNECTIONS, connection_limits.count_for_coroutines(backend.options, selection)
 
 
-POOLED = ProblemType(
+POOLED = FindingType(
     "dhara.D021", Severity.INFO,
     "Django connects through a connection pooler",
     "The pooler may share sessions between connections. So workers use no prepared statements, reuse no connections "
@@ -312,7 +312,7 @@ POOLED = ProblemType(
     "If each connection has a session of its own, as in session mode, add this database to DHARA['PRIVATE_SESSIONS'].\n"
     "In transaction mode, set DISABLE_SERVER_SIDE_CURSORS = True for it. See docs/topics/database.md, PgBouncer.",
 )  # fmt: skip
-NOT_PRIVATE = ProblemType(
+NOT_PRIVATE = FindingType(
     "dhara.D126", Severity.ERROR,
     "PRIVATE_SESSIONS includes a database whose sessions are shared",
     "Settings, locks and prepared statements would reach the pooler's other clients. Workers and dhara_migrate refuse "
@@ -328,7 +328,7 @@ def check_pooler(case: DatabaseContext) -> Iterator[Finding]:
         yield POOLED.finding("the server's process id differs from the one reported when connecting")
 
 
-UNSAFE_CANCEL = ProblemType(
+UNSAFE_CANCEL = FindingType(
     "dhara.D128", Severity.WARNING,
     "libpq or PgBouncer is too old to cancel statements safely",
     "A slow cancel request freezes a worker with libpq before 17, and can crash PgBouncer before 1.21. The doctor "
@@ -349,7 +349,7 @@ def check_cancel_requests(case: DatabaseContext) -> Iterator[Finding]:
                 yield UNSAFE_CANCEL.finding("PgBouncer behaves like a version before 1.20", wanted="PgBouncer 1.21")
 
 
-HOST_LIST_OPTIONS = ProblemType(
+HOST_LIST_OPTIONS = FindingType(
     "dhara.D027", Severity.WARNING,
     "The list of hosts lacks options that a failover needs",
     "Without target_session_attrs, Django connects to the first host that answers, even if that is a read-only "
@@ -369,14 +369,14 @@ def check_host_list(case: DatabaseContext) -> Iterator[Finding]:
         yield HOST_LIST_OPTIONS.finding(f"several hosts without {' and '.join(missing)}", database=case.database)
 
 
-NO_NOTIFICATIONS = ProblemType(
+NO_NOTIFICATIONS = FindingType(
     "dhara.D022", Severity.WARNING,
     "Notifications are not being delivered",
     "Enqueueing a task does not wake the workers, so new tasks wait up to POLL_SECONDS for the next poll.",
     "In OPTIONS of TASKS['{backend}'], set LISTEN_DSN to a connection string that bypasses the pooler.\n"
     "Alternatively, set NOTIFY = False there to stop sending notifications that nobody receives.",
 )  # fmt: skip
-CANNOT_LISTEN = ProblemType(
+CANNOT_LISTEN = FindingType(
     "dhara.D023", Severity.WARNING,
     "The listening connection cannot be opened",
     "Workers keep trying to connect. Until they succeed, they find new tasks only by polling.",
@@ -413,7 +413,7 @@ def _receives_notification(listen_session: Session, notify_session: Session, ali
     return bool(listener.is_receiving)
 
 
-NOTIFY_QUEUE = ProblemType(
+NOTIFY_QUEUE = FindingType(
     "dhara.D024", Severity.WARNING,
     "The notification queue is filling up",
     "The server keeps all notifications while a listening session stays in a transaction. When the queue is full, "
@@ -435,7 +435,7 @@ def check_notification_queue(case: DatabaseContext) -> Iterator[Finding]:
         yield NOTIFY_QUEUE.finding(f"{usage:.0%} of the notification queue is used", usage=usage)
 
 
-SKEW = ProblemType(
+SKEW = FindingType(
     "dhara.D025", Severity.WARNING,
     "This machine's clock differs from the server's",
     "Due times, leases and retries use only the server's clock. However, any run_after that your code computes from "

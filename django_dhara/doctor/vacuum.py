@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.doctor.context import DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_bytes, format_duration
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_bytes, format_duration
 from django_dhara.models import WAITING
 from django_dhara.stats import current
 
-DEAD_ROWS = ProblemType(
+DEAD_ROWS = FindingType(
     "dhara.D050", Severity.WARNING,
     "Autovacuum is not keeping up",
     "Claims have to skip dead rows, and the table grows. Either an old snapshot keeps vacuum from removing them "
@@ -58,7 +58,7 @@ def check_dead_rows(case: DatabaseContext) -> Iterator[Finding]:
             yield DEAD_ROWS.finding(description, table=row.table, inserted=row.inserted)
 
 
-LARGE_INDEX = ProblemType(
+LARGE_INDEX = FindingType(
     "dhara.D051", Severity.INFO,
     "The index of ready tasks is bloated",
     "A long backlog has left half-empty pages behind. They use memory, and a worker reads them when it searches the "
@@ -84,7 +84,7 @@ def check_ready_index_size(case: DatabaseContext) -> Iterator[Finding]:
         )
 
 
-WRAPAROUND_RISK = ProblemType(
+WRAPAROUND_RISK = FindingType(
     "dhara.D052", Severity.ERROR,
     "A table is approaching transaction ID wraparound",
     "Vacuum could not freeze its old rows. At 2.1 billion transactions the server refuses all writes.",
@@ -107,7 +107,7 @@ def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
             yield WRAPAROUND_RISK.finding(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
 
 
-SNAPSHOT = ProblemType(
+SNAPSHOT = FindingType(
     "dhara.D060", Severity.WARNING,
     "A session holds an old snapshot",
     "Vacuum cannot remove rows that became dead after the snapshot was taken. The tables grow, and many "
@@ -135,7 +135,7 @@ def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
         yield SNAPSHOT.finding(description, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
-PREPARED = ProblemType(
+PREPARED = FindingType(
     "dhara.D061", Severity.WARNING,
     "A prepared transaction was forgotten",
     "It keeps its snapshot and its locks until it is committed or rolled back, even across restarts. Vacuum cannot "
@@ -152,7 +152,7 @@ def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
         )
 
 
-STANDBY = ProblemType(
+STANDBY = FindingType(
     "dhara.D062", Severity.WARNING,
     "A standby holds an old snapshot",
     "With hot_standby_feedback on, a long query on the standby keeps vacuum from removing dead rows on this server.",
@@ -161,7 +161,7 @@ STANDBY = ProblemType(
     "ALTER SYSTEM SET hot_standby_feedback = off;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
-SLOT = ProblemType(
+SLOT = FindingType(
     "dhara.D063", Severity.WARNING,
     "A replication slot is far behind",
     "The server retains WAL for the replication slot, which can fill the disk. If it has an xmin, it also prevents "
@@ -195,7 +195,7 @@ def check_replication(case: DatabaseContext) -> Iterator[Finding]:
             yield SLOT.finding(description, name=row.name, quoted=row.quoted)
 
 
-LONG_WRITE = ProblemType(
+LONG_WRITE = FindingType(
     "dhara.D064", Severity.WARNING,
     "A transaction that wrote tasks is still open",
     "Other sessions cannot see the tasks that it enqueued. Workers skip the tasks that it changed, and canceling or "
@@ -203,7 +203,7 @@ LONG_WRITE = ProblemType(
     "SELECT pg_terminate_backend({pid});\n"
     "This rolls the transaction back, so do it only if the transaction is no longer needed.",
 )  # fmt: skip
-TABLE_LOCK = ProblemType(
+TABLE_LOCK = FindingType(
     "dhara.D065", Severity.ERROR,
     "A session holds or is waiting for a lock on a whole table",
     "Tasks cannot be enqueued, claimed or finished until the lock is released. The usual causes are a migration, "

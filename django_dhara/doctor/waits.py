@@ -7,7 +7,7 @@ from typing import Any
 
 from django_dhara.database.link_sql import ANY_STATUS, OPEN
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
+from django_dhara.doctor.finding import Finding, FindingType, Severity, format_duration, format_list
 from django_dhara.flows.waits import step_id_sql
 from django_dhara.steps.waiting import IS_ASLEEP, IS_WAIT
 
@@ -16,7 +16,7 @@ ANSWER_SECONDS, DEADLINE_SECONDS = 600.0, 3600.0
 #: The number of open waits that a check examines, and the number of tasks that it looks up.
 MAX_WAITS, MAX_TASKS = 200_000, 5000
 
-NOT_WOKEN = ProblemType(
+NOT_WOKEN = FindingType(
     "dhara.D110", Severity.ERROR,
     "Tasks are still waiting, although their answer has arrived",
     "A process died before it could wake them. Workers normally repair this in their periodic sweep, which every "
@@ -24,7 +24,7 @@ NOT_WOKEN = ProblemType(
     "Start a worker. If one is already running, check its log for errors.\n"
     "To wake the tasks at once, search for `is:waiting function:{function}` in the admin, and use Run now.",
 )  # fmt: skip
-OVERDUE = ProblemType(
+OVERDUE = FindingType(
     "dhara.D111", Severity.WARNING,
     "Tasks are still asleep more than an hour after the deadline of their wait",
     "Someone has snoozed them, or has changed their `run_at`. They notice the deadline only when they run again.",

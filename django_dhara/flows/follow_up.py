@@ -10,7 +10,7 @@ from uuid import UUID
 
 from django.dispatch import Signal
 
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.flows.advance import Advance
 from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import Task
@@ -44,8 +44,8 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
 
 def _execute(database: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
     """Run a statement, without JIT if it has many ids. Even one ended task may have thousands of waiters."""
-    if str(parameters.get("id")).count(",") >= sql.JIT_ROWS:
-        return sql.run_without_jit(database, statement, parameters)
+    if str(parameters.get("id")).count(",") >= tuning.JIT_ROWS:
+        return tuning.run_without_jit(database, statement, parameters)
     return sql.on(database)(statement, parameters)
 
 

@@ -16,7 +16,7 @@ from uuid import UUID
 from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.blocking import blocking
 from django_dhara.database.link_sql import ANY_STATUS
 from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, lock_tasks
@@ -233,7 +233,7 @@ class Flow:
         from django_dhara.flows.copies import find_repeats
         from django_dhara.flows.wait_again import wait_again
 
-        with transaction.atomic(using=self._database), sql.without_jit(self._database):
+        with transaction.atomic(using=self._database), tuning.without_jit(self._database):
             execute, states = sql.on(self._database), self._states()
             others = sql.array([id_ for id_, state in states if state in (State.COMPLETED, State.RUNNING)])
             marked: dict[UUID, str] = dict(execute(_MARKED, {"id": others}))
@@ -254,7 +254,7 @@ class Flow:
             ValueError: some tasks have not ended, or another task still needs one of them. Nothing was deleted.
         """
         ids = self._require_ended(dict(self._states()))
-        with lock_tasks(self._database, ids, "UPDATE"), sql.without_jit(self._database):
+        with lock_tasks(self._database, ids, "UPDATE"), tuning.without_jit(self._database):
             # The flow may have changed before the lock was acquired, so read it again.
             nodes: dict[UUID, str] = dict(sql.on(self._database)(_NODES, {"id": self.id}))
             members = self._require_ended({id_: state for id_, state in nodes.items() if state})

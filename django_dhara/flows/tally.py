@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 from uuid import UUID
 
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.link_sql import (
     ANY_STATUS,
     CANCELED,
@@ -171,9 +171,9 @@ def read_tally(database: str, task: UUID, transaction: str | None = None) -> Flo
 def _count_members(database: str, task: UUID) -> Members:
     parameters = {"id": task, "large": LARGE, "max_read": MAX_READ, "max_counted": MAX_COUNTED}
     try:
-        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
+        with tuning.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
             [[*values, has_open_link, has_closed]] = execute(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
-    except sql.TooSlow:
+    except tuning.TooSlow:
         return Members(unfinished=1, has_started=True, is_partial=True)
     members = Members(*values)
     if members.is_partial and has_open_link:  # the unfinished members may be among those that were not read
@@ -185,7 +185,7 @@ def _count_members(database: str, task: UUID) -> Members:
 def _count_late_members(database: str, task: UUID) -> int:
     """This reads each member's row. If that takes too long, no member counts as late."""
     try:
-        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
+        with tuning.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
             return int(execute(_LATE_MEMBERS, {"id": task})[0][0])
-    except sql.TooSlow:
+    except tuning.TooSlow:
         return 0

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from django.db import connections
 
 from django_dhara.conf import Options
-from django_dhara.database import sql
+from django_dhara.database import fragments, sql
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import can_store
@@ -27,7 +27,7 @@ class ConnectionLimit(NamedTuple):
 #: because nearly all sessions are of that type.
 _LIMITS = f"""/* dhara:connection_limits */
 WITH session AS (
-    SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {sql.HIDDEN_SESSION}
+    SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {fragments.HIDDEN_SESSION}
 )
 SELECT 'max_connections' AS name,
        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int

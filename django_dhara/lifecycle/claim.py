@@ -13,7 +13,8 @@ from functools import cache
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara.database.sql import Execute, FrequentStatement, array, compile_queryset, condition, number, text
+from django_dhara.database.fragments import compile_queryset, condition, number, text
+from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.encoding.stored_options import is_last_loss, is_last_loss_by_default, sets_max_lost
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes

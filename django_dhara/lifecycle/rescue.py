@@ -8,7 +8,8 @@ from math import inf
 from typing import NamedTuple
 from uuid import UUID
 
-from django_dhara.database.sql import Execute, array, compile_queryset, condition, text
+from django_dhara.database.fragments import compile_queryset, condition, text
+from django_dhara.database.sql import Execute, array
 from django_dhara.encoding.stored_options import is_last_loss
 from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.held import WAITING_STATE

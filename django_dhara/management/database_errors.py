@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, Error, InterfaceError, OperationalError, connections
 
-from django_dhara.database.sql import is_not_migrated
+from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.telemetry.log_lines import one_line
 
 #: SQLSTATE for missing privileges.

@@ -23,7 +23,7 @@ from prometheus_client.registry import Collector
 
 from django_dhara import stats
 from django_dhara.backend import DharaBackend
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
@@ -122,7 +122,7 @@ class Scrape:
             log_lines.METRICS_FAILED.log_throttled((alias, part), part=part, database=alias, reason=error)
 
     def _check_migrations(self, alias: str) -> None:
-        with sql.time_limit(alias, STATEMENT_SECONDS) as execute:
+        with tuning.time_limit(alias, STATEMENT_SECONDS) as execute:
             problem = current.find_migration_problem(execute, alias)
             self.has_survey |= not problem and survey.read(execute) is not None
         if problem:
@@ -162,7 +162,7 @@ class Scrape:
 
     def _collect_schedules(self, backend: DharaBackend) -> None:
         database, backend_alias = backend.settings.database, backend.alias
-        with sql.time_limit(database, STATEMENT_SECONDS) as execute:
+        with tuning.time_limit(database, STATEMENT_SECONDS) as execute:
             counts = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
             self._values["dhara_schedules"][backend_alias, status] = getattr(counts, status)
@@ -176,7 +176,7 @@ class Scrape:
 
     def _collect_waits(self, backend: DharaBackend) -> None:
         """Count the durable tasks that wait, and the tasks that keep waiting for a retry."""
-        with sql.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off") as execute:
+        with tuning.time_limit(backend.settings.database, STATEMENT_SECONDS, jit="off") as execute:
             counts = waiting.count_by_kind(execute, backend.alias, most=MAX_WAITING)
             groups = read_lasting_failures(execute, backend.alias, backend.settings.report_after_failures)
         failing = self._values["dhara_tasks_failing"]
@@ -186,7 +186,7 @@ class Scrape:
             self._values["dhara_tasks_waiting"][backend.alias, kind.lower()] = number
 
     def _collect_tables(self, alias: str) -> None:
-        with sql.time_limit(alias, STATEMENT_SECONDS) as execute:
+        with tuning.time_limit(alias, STATEMENT_SECONDS) as execute:
             rows = execute(_TABLE_METRICS_SQL, {})
         for name, label, value in rows:
             self._values[name][(alias, label) if label else (alias,)] = float(value)

@@ -19,9 +19,9 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from django_dhara import search
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
-from django_dhara.database.sql import TooSlow
+from django_dhara.database.tuning import TooSlow
 from django_dhara.flows.wait_again import wait_for_earlier, wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
@@ -83,7 +83,7 @@ def create(
         change.cursor = UUID(int=newest_id.int + 1) if newest_id else None
         if change.spread:
             found = conditions(search.parse(change.search, is_kept=True), alias, change.created_at) & _CHANGED_BY[verb]
-            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):
+            with tuning.time_limit(alias, COUNT_SECONDS, jit="off"):
                 change.arguments["spread"]["total"] = Task.objects.using(alias).filter(found).count()
         change.save(using=alias, update_fields=["search", "cursor", "arguments"])
     return change
@@ -110,7 +110,7 @@ def step(
         TooSlow: the search takes too long even for a few rows. Nothing was changed.
     """
     started_at = monotonic()
-    with transaction.atomic(using=alias), sql.without_jit(alias):
+    with transaction.atomic(using=alias), tuning.without_jit(alias):
         changes = BulkChange.objects.using(alias).select_for_update(skip_locked=True)
         change = changes.filter(pk=id_, finished_at=None, stopped_at=None).first()
         if change:
@@ -201,7 +201,7 @@ def _with_upstreams_first(
         upstreams = [id_ for (id_,) in execute(_UPSTREAMS, parameters)]
         # The next step repeats that query, so each step takes at least a fixed share of its rows.
         for chunk in sql.chunks(upstreams, max(batch, len(upstreams) // 20)):
-            with sql.time_limit(alias, COUNT_SECONDS, jit="off"):  # the planner overestimates searches by argument
+            with tuning.time_limit(alias, COUNT_SECONDS, jit="off"):  # the planner overestimates searches by argument
                 matching_ids = list(failed.filter(id__in=chunk).values_list("id", flat=True))
             if matching_ids:
                 yield matching_ids, change.cursor

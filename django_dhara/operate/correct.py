@@ -22,6 +22,7 @@ from django_dhara.access.stored_call import OMITTED, InvalidEdit, StoredCall, ar
 from django_dhara.commands.definition import check_input
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import sql
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.encoding import payload, private, stored_options
 from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.notes import MARK
@@ -181,7 +182,7 @@ def revive_with(database: str, task_id: UUID, arguments: Mapping[str, Any], by: 
     """Implement `revive(arguments=...)`."""
     if not isinstance(arguments, Mapping):
         raise TypeError(f"arguments must map the names of parameters to values, not be a {type(arguments).__name__}.")
-    with transaction.atomic(using=database), sql.explain_setup_errors(database):
+    with transaction.atomic(using=database), explain_setup_errors(database):
         if locked := lock_task(database, task_id):
             correct(locked, arguments, by=payload.check_text(by, "by", max_length=200), from_step=from_step)
     return bool(locked)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara import search
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.link_sql import COMPLETED, IS_CLOSING, NEWEST_CHILD, RELEASED_WHEN, is_child_of
 from django_dhara.lifecycle.resolve import BY_HAND, COPY_OF
 from django_dhara.models import Task
@@ -132,9 +132,9 @@ def failure_handlers(database: str, ids: Sequence[UUID]) -> FailureHandlers:
         "limit": MAX_LISTED + 1,
     }
     try:
-        with sql.time_limit(database, TIMEOUT_SECONDS, jit="off"):
+        with tuning.time_limit(database, TIMEOUT_SECONDS, jit="off"):
             handlers = [Handler(*row) for row in execute(_HANDLERS, parameters)]
-    except sql.TooSlow:
+    except tuning.TooSlow:
         return FailureHandlers(is_complete=False)
     return FailureHandlers(handlers[:MAX_LISTED], len(handlers) > MAX_LISTED, len(ids) <= MAX_CHECKED)
 
@@ -154,7 +154,7 @@ def newest_matches(database: str, query: search.Search) -> tuple[list[UUID], boo
     """Return the ids of the newest tasks that match a search, and whether those are all of them."""
     ids: list[UUID] = []
     cursor: UUID | None = UUID(int=2**128 - 1)
-    with suppress(sql.TooSlow):
+    with suppress(tuning.TooSlow):
         for _ in range(MAX_SEARCHES):
             if cursor is None or len(ids) >= MAX_CHECKED:
                 break

@@ -6,8 +6,9 @@ from functools import cache
 from math import inf
 from typing import Any
 
+from django_dhara.database.fragments import compile_queryset, condition
 from django_dhara.database.link_sql import IS_NEEDED
-from django_dhara.database.sql import Execute, compile_queryset, condition
+from django_dhara.database.sql import Execute
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.retention import KEEP_SECONDS
 from django_dhara.pruning.pins import IS_PINNED

@@ -21,7 +21,7 @@ from django.db.models.functions import Now
 from django_dhara import hooks, locales
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
-from django_dhara.database import sql
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
 from django_dhara.results import missing_task
@@ -83,7 +83,7 @@ def stored_name(backend: Backend, name: str) -> str:
         return name
     scoped_name = add_to_name(name, {SCOPE: scope.suffix})
     rows = _schedules(backend).filter(Q(name=scoped_name) | (Q(name=name) & ~_HAS_SCOPE))
-    with sql.explain_setup_errors(rows.db):
+    with explain_setup_errors(rows.db):
         metadata = dict(rows.values_list("name", "options__metadata"))
     if scoped_name in metadata or name not in metadata:
         return scoped_name
@@ -112,7 +112,7 @@ def adopt(backend: Backend, definition: Definition, context: Mapping[str, Any]) 
         older.filter(source=definition.source).update(name=scoped.name, revision=F("revision") + 1, changed_at=Now())
         if older.exists():
             return definition  # it has another source, so `define()` refuses it
-    with sql.explain_setup_errors(rows.db):
+    with explain_setup_errors(rows.db):
         if rows.filter(_HAS_SCOPE, name=scoped.name).exclude(**{f"options__{SCOPE}": context[SCOPE]}).exists():
             raise ScheduleError(f"the schedule {scoped.name!r} belongs to another tenant: set it as that tenant.")
     return scoped

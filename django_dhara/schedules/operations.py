@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from django_dhara import hooks
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.database.transactions import atomic_enqueue
 from django_dhara.errors import ScheduleError, ShardError
 from django_dhara.schedules import contexts, owners
@@ -79,7 +80,7 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
 
     def look(alias: str) -> Schedule | None:
         rows = contexts.find(get_dhara_backend(alias), name)
-        with sql.explain_setup_errors(rows.db):
+        with explain_setup_errors(rows.db):
             return rows.first()
 
     if schedule := shards.search(_backends_with(name, backend), look, shards.database_of):
@@ -169,5 +170,5 @@ def _backends_with(name: str, alias: str) -> Sequence[str]:
 def _get_schedule_id(name: str, backend: Backend) -> int:
     """Return the schedule's id, or 0 if it does not exist. No row has the id 0."""
     rows = contexts.find(backend, name)
-    with sql.explain_setup_errors(rows.db):
+    with explain_setup_errors(rows.db):
         return rows.values_list("id", flat=True).first() or 0

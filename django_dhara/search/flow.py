@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN, RELEASED_WHEN
 from django_dhara.search.state_words import SHOWN_STATE
 from django_dhara.states import NOT_NEEDED
@@ -111,7 +111,7 @@ def read_graph(alias: str, task: UUID) -> Graph:
     Raises:
         TooSlow: reading the flow takes longer than `TIMEOUT_SECONDS`.
     """
-    with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
+    with tuning.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
         max_links, rows = SAMPLE, execute(_NEAREST_TASKS, {"id": task, "fan": SAMPLE, "most": MAX_READ})
         links = _read_links(execute, rows, max_links)
         # Some links were left out of the sample, but the whole flow may still be small enough to load.
@@ -146,9 +146,9 @@ def _make_edge(node: str, neighbor: str, is_owner: bool, is_part: bool) -> Edge:
 def _count_unsampled(alias: str, graph: Graph, hubs: set[str]) -> None:
     parameters = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
     try:
-        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
+        with tuning.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
             rows = execute(_COUNT_UNSAMPLED, parameters)
-    except sql.TooSlow:
+    except tuning.TooSlow:
         graph.is_partial = True
         return
     samples = _group_hub_neighbors(graph, hubs)

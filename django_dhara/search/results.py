@@ -21,8 +21,8 @@ from django.db import connections
 from django.db.models import Count, Q, Window
 from django.utils import timezone
 
-from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.database.times import to_utc
+from django_dhara.database.tuning import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import conditions
 from django_dhara.search.language import Search

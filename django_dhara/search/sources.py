@@ -16,8 +16,8 @@ from django.db.models.expressions import RawSQL
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
-from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.database.times import to_utc
+from django_dhara.database.tuning import TooSlow, time_limit
 from django_dhara.models import REJOINED, Attempt, Task, TaskQuerySet
 from django_dhara.search.conditions import (
     HELD_KINDS,

@@ -14,7 +14,6 @@ metrics take every fact and threshold that they share from this package.
     survey.py           where to find those tasks under an old snapshot
     rules.py            the thresholds for queues, failing functions and leases
     schedules.py        the current state of schedules and topics, and their problems
-    compatibility.py    the waiting tasks and schedules that this code cannot run
     limit_backlog.py    the tasks that are held back by limits
     limits.py           the current state of limits, their keys and pauses
     held_problems.py    the rules for held tasks that need attention
@@ -34,7 +33,7 @@ The database computes the sums, in statements with a time limit of `LIMIT_SECOND
 
 from typing import TYPE_CHECKING
 
-from django_dhara.database.sql import TooSlow
+from django_dhara.database.tuning import TooSlow
 from django_dhara.lazy import import_on_first_use
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.database.sql import Execute
 from django_dhara.database.times import to_utc
 from django_dhara.search.times import format_moment
@@ -121,7 +121,7 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
         [workers] = _read_tallies(execute, window._replace(has_quarters=False), (("worker_id",),))
         stored = summaries.Sums(window.since, window.since, {}, {})
@@ -142,7 +142,7 @@ _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
 
 def recent_history(alias: str, backend: str | None) -> History:
     """Return the last five minutes by queue and function, without points and workers. See `history`."""
-    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         filters = {"backend": backend, "queue": None, "function": None, "worker": None}
         window = _Window.now(execute, RANGES["5m"], filters)
         [pairs] = _read_tallies(execute, window, (("queue", "function"),))
@@ -181,7 +181,7 @@ def series(
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
-    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),))
@@ -202,7 +202,7 @@ def totals(
 ) -> dict[str, Tally]:
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
-    with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((column,),))

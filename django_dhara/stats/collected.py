@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
-from django_dhara.database.sql import Execute, skip_scan
+from django_dhara.database.fragments import skip_scan
+from django_dhara.database.sql import Execute
 from django_dhara.humanize import format_number
 from django_dhara.stats.rules import BEHIND_SECONDS
 

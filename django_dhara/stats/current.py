@@ -19,9 +19,9 @@ from django.conf import settings
 from django.db.models import Count
 
 from django_dhara.conf import Options, read_options
-from django_dhara.database import sql
+from django_dhara.database import fragments, sql, tuning
+from django_dhara.database.fragments import skip_scan
 from django_dhara.database.schema import missing_migrations
-from django_dhara.database.sql import skip_scan
 from django_dhara.models import AWAITING, FIRST_KEY, IN_LINE, REJOINED, SUSPECTED, WAITING, Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.operate import fleet
@@ -99,7 +99,7 @@ def count_by_status_and_queue(alias: str, backend: str | None) -> tuple[StatusCo
     """Also return the number of running tasks in each queue, unless the counts come from a survey."""
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         queues = Counter[str]()
         if found := survey.read(execute):
             ready, scheduled, running = _count_from_survey(alias, backend, found)
@@ -133,7 +133,7 @@ WITH {SURVEYED_LANES_CTE} SELECT {_COUNT_IN_LANES.format("<=")}, {_COUNT_IN_LANE
 
 def _count_from_survey(alias: str, backend: str | None, found: Survey) -> tuple[int, int, int]:
     """Count the ready, the scheduled and the running tasks."""
-    with sql.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
         [(ready, scheduled)] = execute(_SURVEYED_COUNTS, {"backend": backend, "lanes": found.lanes})
     running = sum(worker.running for worker in workers(alias, backend) if worker.lives)
     return ready, scheduled, min(running, COUNT_LIMIT)
@@ -258,7 +258,7 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
         found = survey.read(execute)
         statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
         rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
@@ -387,7 +387,7 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running_counts = found.running if (found := survey.read(execute)) else dict(counts.annotate(number=Count("pk")))
         rows = execute(_WORKERS, {"backend": backend, "most": WORKERS})
@@ -421,7 +421,7 @@ def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -
 
 def overdue_leases(alias: str, backend: str | None) -> dict[str, tuple[int, float]]:
     """Return `count_overdue_leases()` for one backend, or for all that TASKS has in this database."""
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         return {name: count_overdue_leases(execute, name, each) for name, each in options_of(alias, backend).items()}
 
 
@@ -521,7 +521,7 @@ def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
 
 HAS_HIDDEN_SESSIONS = f"""
 SELECT EXISTS (SELECT FROM pg_stat_activity
-               WHERE {sql.HIDDEN_SESSION} AND datname = current_database() AND pid <> pg_backend_pid())
+               WHERE {fragments.HIDDEN_SESSION} AND datname = current_database() AND pid <> pg_backend_pid())
 """
 
 
@@ -536,5 +536,5 @@ def hides_sessions(alias: str) -> bool:
 
 
 def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         return execute(statement, parameters)

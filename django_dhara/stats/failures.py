@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from django_dhara.database.sql import Execute, array, skip_scan
+from django_dhara.database.fragments import skip_scan
+from django_dhara.database.sql import Execute, array
 from django_dhara.models.tasks import HAS_FAILED
 from django_dhara.states import CAUSED_BY, MAIL_DEFERRED, REQUESTED
 from django_dhara.stats.aggregates import RANGES, read_function_totals

@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from django_dhara.access import redaction
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.sql import Execute, array
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities, KeyCapacity
@@ -50,7 +50,7 @@ def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> Abst
     Raises:
         TooSlow: a statement takes longer than `seconds`.
     """
-    return sql.time_limit(database, seconds, jit="off")
+    return tuning.time_limit(database, seconds, jit="off")
 
 
 def redact_key_value(name: str, value: str) -> str | None:

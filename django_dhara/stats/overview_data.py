@@ -9,8 +9,8 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import TypeVar
 
-from django_dhara.database import origin, sql
-from django_dhara.database.sql import TooSlow
+from django_dhara.database import origin, sql, tuning
+from django_dhara.database.tuning import TooSlow
 from django_dhara.stats import aggregates, current, failures, problems
 from django_dhara.stats.aggregates import RANGES, History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem
@@ -115,7 +115,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
 
 
 def _is_copy(alias: str) -> bool:
-    with sql.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
         return origin.is_copy(execute)
 
 
@@ -129,12 +129,12 @@ def _is_missing(alias: str, backend: str, function: str) -> bool:
 def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:
     if not (functions := {failure.function for failure in problems.find_failures(facts)}):
         return {}
-    with sql.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
+    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
         return failures.read_failed_runs(execute, backend, functions, facts.range.seconds)
 
 
 def _read_lasting_failures(alias: str, backend: str | None) -> list[failures.LastingFailures]:
-    with sql.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
+    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
         return [
             group
             for name, options in current.options_of(alias, backend).items()

@@ -10,8 +10,9 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from django_dhara.database import sql
-from django_dhara.database.sql import Execute, skip_scan
+from django_dhara.database import tuning
+from django_dhara.database.fragments import skip_scan
+from django_dhara.database.sql import Execute
 from django_dhara.events import topics
 from django_dhara.models.schedules import MISSED_TASK
 from django_dhara.models.tasks import IS_UNRESOLVED
@@ -245,7 +246,7 @@ def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         rows = execute(_COUNTS_AND_NEXT, {"backend": backend})
         return ScheduleOverview(
             ScheduleCounts(*rows[0][2:]),

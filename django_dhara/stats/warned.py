@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import NamedTuple
 
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.models.logs import IS_WARNING, WARNING_KIND
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.breakers import IS_MARKED
@@ -63,5 +63,5 @@ def count_recently_warned(alias: str, backend: str | None, seconds: float) -> li
         TooSlow: the query takes longer than `LIMIT_SECONDS`.
     """
     parameters = {"kinds": WarningKind.values, "backend": backend, "seconds": seconds}
-    with sql.time_limit(alias, LIMIT_SECONDS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         return [WarnedTasks(*row) for row in execute(_RECENTLY_WARNED, parameters)]

@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db.models import Q
 from django.db.models.functions import Length, Now
 
-from django_dhara.database import sql
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.models import Step
 from django_dhara.states import StepKind, StepState
 from django_dhara.steps import calls, path
@@ -20,7 +20,7 @@ def stored_failures(database: str, task: UUID) -> dict[str, Step]:
     """Return the rows of the failures that can be forgotten, by step name. Of several tries, only the last counts."""
     steps = Step.objects.using(database).filter(task_id=task).defer("value", "types", "tasks")
     rows = steps.order_by(Length("name"), "name")
-    with sql.explain_setup_errors(database):
+    with explain_setup_errors(database):
         last_tries = {(row.kind, step_name(row.name)): row for row in rows}
     for (kind, name), row in list(last_tries.items()):
         if kind == StepKind.CALL or (kind, row.state) == (StepKind.EACH, StepState.DONE):

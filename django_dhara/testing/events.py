@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_dhara.backend import DharaBackend
-from django_dhara.database.sql import explain_setup_errors
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.encoding.calls import encode_call
 from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Task

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from django.db import DatabaseError, connections
 
-from django_dhara.database import prepared, sql
+from django_dhara.database import prepared, sql, tuning
 from django_dhara.database.ownership import find_ownership
 
 #: Preparing begins after this many statements, so a test that runs a few tasks leaves its session as it is.
@@ -35,7 +35,7 @@ class Statements:
         # Without statistics, as in a new test database, the server would spend a fifth of a second compiling a claim.
         may_compile = "dhara:claim" in statement and not self._is_preparing
         try:
-            with sql.without_jit(self._alias) if may_compile else nullcontext():
+            with tuning.without_jit(self._alias) if may_compile else nullcontext():
                 rows = sql.run(connection, statement, parameters, prepare=self._is_preparing)
         except DatabaseError as error:
             if connection.in_atomic_block or not isinstance(error.__cause__, psycopg.errors.InvalidSqlStatementName):

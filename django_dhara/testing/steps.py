@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.compat import task_backends
-from django_dhara.database.sql import explain_setup_errors
+from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.errors import LeaseLost, StepError, TaskFailed, WaitTimeout
 from django_dhara.models import Step
 from django_dhara.results import TaskResult

@@ -9,7 +9,7 @@ from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 
 from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, stats, task
-from django_dhara.database.sql import TooSlow
+from django_dhara.database.tuning import TooSlow
 from django_dhara.limits import rules
 from django_dhara.models import Attempt, BulkChange, Schedule, Task
 from django_dhara.operate import bulk

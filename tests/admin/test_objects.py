@@ -18,7 +18,7 @@ from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import tasks_link
 from django_dhara.admin.objects import load_objects
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.encoding import objects
 from django_dhara.models import Task
 from django_dhara.pruning.retention import erase_all
@@ -108,7 +108,7 @@ def test_the_search_combines_with_others_and_uses_the_index(tea):
     assert (found(f"{term} state:pending"), found(f"-{term}")) == ({waiting.id}, {plain.id})
     with queries() as texts:
         found(term)
-    with sql.time_limit("default", 5, **search.sources.USE_INDEXES), connection.cursor() as cursor:
+    with tuning.time_limit("default", 5, **search.sources.USE_INDEXES), connection.cursor() as cursor:
         cursor.execute(f"EXPLAIN {next(text for text in texts if 'dhara:search' in text)}")
         assert "Bitmap Index Scan on dhara_task_objects" in str(cursor.fetchall())
 

@@ -6,7 +6,7 @@ from time import monotonic
 import pytest
 from django.contrib.admin.models import LogEntry
 
-from django_dhara.database.sql import TooSlow
+from django_dhara.database.tuning import TooSlow
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse

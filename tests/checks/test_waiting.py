@@ -13,15 +13,14 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.runner import DiscoverRunner
 
-from django_dhara import Limit, cancel, command, cron, enqueue_many, on, revive, schedules, send, task
+from django_dhara import Limit, cancel, command, cron, enqueue_many, mismatches, on, revive, schedules, send, task
 from django_dhara.commands import definition as commands
 from django_dhara.contrib.celery import Celery, _state, chain
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.hooks import Hook
 from django_dhara.models import Schedule, Task
 from django_dhara.schedules.define import write_declared
 from django_dhara.states import State
-from django_dhara.stats import compatibility
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app import sharded
@@ -238,7 +237,7 @@ def test_a_task_that_has_started_may_have_deleted_its_row_itself(monkeypatch):
         Task.objects.update(state=State.COMPLETED, finished_at=Now())
         return set()
 
-    monkeypatch.setattr(compatibility, "_existing_keys", run_the_task)
+    monkeypatch.setattr(mismatches, "_existing_keys", run_the_task)
     assert check() == []
 
 
@@ -331,8 +330,8 @@ def test_reports_the_tasks_and_schedules_of_a_backend_that_was_removed(settings)
 
 
 def test_only_the_functions_with_many_tasks_are_sampled(monkeypatch):
-    monkeypatch.setattr(compatibility, "MAX_SHAPES", 200)
-    monkeypatch.setattr(compatibility, "MAX_VALUES", 100)
+    monkeypatch.setattr(mismatches, "MAX_SHAPES", 200)
+    monkeypatch.setattr(mismatches, "MAX_VALUES", 100)
     enqueue_many([untyped.bind(number) for number in range(600)])
     rare = a_task(payload={"args": [], "kwargs": {}})
     Task.objects.exclude(id=rare.id).update(function=deploy(lambda: None).module_path)
@@ -343,16 +342,16 @@ def test_only_the_functions_with_many_tasks_are_sampled(monkeypatch):
 
 
 def test_a_slow_query_is_repeated_for_the_first_rows(monkeypatch):
-    monkeypatch.setattr(compatibility, "FIRST_ROWS", 2)
+    monkeypatch.setattr(mismatches, "FIRST_ROWS", 2)
     for _ in range(3):
         a_task(function="shop.tasks.gone")
 
     def execute(statement, parameters):
         if "compare_counts" in statement and "dhara_task" in statement and "LIMIT" not in statement:
-            raise sql.TooSlow
+            raise tuning.TooSlow
         return sql.on("default")(statement, parameters)
 
-    report = compatibility.compare(execute, "default", add.get_backend().settings)
+    report = mismatches.compare(execute, "default", add.get_backend().settings)
     assert [str(mismatch).partition(":")[0] for mismatch in report.mismatches.values()] == [
         "at least 2 tasks of shop.tasks.gone"
     ]

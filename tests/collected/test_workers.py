@@ -15,8 +15,8 @@ from django_dhara.database import sql
 from django_dhara.database.session import Session
 from django_dhara.humanize import strip_isolates
 from django_dhara.metrics.queue import QueueFamilies
+from django_dhara.mismatches import compare
 from django_dhara.models import CollectedCall, Task
-from django_dhara.stats.compatibility import compare
 from django_dhara.tasks import registry
 from tests.app.collecting import in_order
 from tests.app.collecting import reindex_soon as reindex

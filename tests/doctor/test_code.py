@@ -16,7 +16,7 @@ pytestmark = pytest.mark.postgresql
 
 def test_lists_each_function_and_fails(commits, monkeypatch):
     monkeypatch.setenv("COLUMNS", "120")
-    monkeypatch.setattr("django_dhara.stats.compatibility.MAX_VALUES", 5)
+    monkeypatch.setattr("django_dhara.mismatches.MAX_VALUES", 5)
     for function in ("shop.gone", "shop.gone", "shop.lost"):
         a_task(function=function)
     a_task(payload={"args": [], "kwargs": {}}), a_task(backend="old")

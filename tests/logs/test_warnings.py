@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_dhara import search, stats
 from django_dhara.access.logs import list_logs
 from django_dhara.compat import task_backends
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.database.session import Busy
 from django_dhara.logs import store, warning_store
 from django_dhara.logs.warn import new_warning
@@ -129,7 +129,7 @@ def test_finding_them_uses_the_index():
                 (task_id, lease, attempt, claimed_at, is_complete, has_failed, total, lines)
             SELECT gen_random_uuid(), 1, 1, now(), true, true, 0, '[]' FROM generate_series(1, 3000)""")
     [tasks] = sources.choose_source(search.parse("warning:any"), "default", timezone.now()).parts
-    with sql.time_limit("default", 30, **sources.USE_INDEXES) as execute:
+    with tuning.time_limit("default", 30, **sources.USE_INDEXES) as execute:
         counts = execute(f"EXPLAIN {warned._RECENTLY_WARNED}", {"kinds": ["a"], "backend": None, "seconds": 60})
         for plan in tasks.explain(), str(counts):
             assert "dhara_log_warnings" in plan
@@ -180,7 +180,7 @@ def test_an_error_of_the_database_does_not_reach_the_settler(error, caplog):
 
 def test_a_locked_warning_is_skipped(commits):
     a_warning(task := a_task())
-    with psycopg.connect(**connection.get_connection_params()) as other, sql.time_limit("default", 2):
+    with psycopg.connect(**connection.get_connection_params()) as other, tuning.time_limit("default", 2):
         other.execute("DELETE FROM dhara_log")
         a_warning(task)
     assert messages() == []

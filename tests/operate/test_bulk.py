@@ -10,7 +10,7 @@ import pytest
 from django.db import connections
 
 from django_dhara.compat import task_backends
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.maintenance import pruner as maintenance
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.operate import bulk
@@ -266,10 +266,10 @@ def test_a_search_that_is_too_slow_changes_nothing_and_says_so(db, monkeypatch):
     change = bulk.create("default", "revive", parse("state:dead"))
 
     def slow(*arguments, **named):
-        raise sql.TooSlow
+        raise tuning.TooSlow
 
     monkeypatch.setattr(bulk.search, "walk", slow)
-    with pytest.raises(sql.TooSlow):
+    with pytest.raises(tuning.TooSlow):
         bulk.step("default", change.pk)
     assert BulkChange.objects.get().looked_at == 0
 

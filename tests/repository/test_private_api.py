@@ -495,7 +495,7 @@ def test_a_connection_has_server_cursors_a_log_and_a_time_zone(own):
 # ------------------------------------------------------------------------------------------------------- Django's ORM
 
 
-@relies_on("Django", "get_compiler copy get_autocommit=", "database/sql.py search/results.py")
+@relies_on("Django", "get_compiler copy get_autocommit=", "database/fragments.py search/results.py")
 def test_a_queryset_can_be_compiled_without_a_transaction():
     """Hand-written statements contain querysets, so that each condition is defined once."""
     copy = connection.copy()

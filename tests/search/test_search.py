@@ -470,7 +470,7 @@ def test_a_slow_payload_search_scans_fewer_rows(db, monkeypatch):
 
 @pytest.mark.oldest
 def test_nested_time_limits_use_the_shorter_one_and_restore_the_outer_one(db):
-    from django_dhara.database.sql import TooSlow, time_limit
+    from django_dhara.database.tuning import TooSlow, time_limit
 
     def limit():
         with connection.cursor() as cursor:

@@ -13,7 +13,7 @@ from django.db.models import F
 from django.utils import timezone
 
 from django_dhara import stats
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.humanize import strip_isolates
 from django_dhara.maintenance import pruner
 from django_dhara.models import Command, HeartbeatTurn, Minute, Quarter, Queue, Task, Worker
@@ -365,14 +365,14 @@ def test_the_shortest_time_limit_applies_and_ends_with_its_block(transactional_d
 
     with transaction.atomic():
         outside = now()
-        with sql.time_limit("default", 2.0, jit="off"):
+        with tuning.time_limit("default", 2.0, jit="off"):
             assert now() == ("2s", "off")
-            with sql.time_limit("default", 0.5):
+            with tuning.time_limit("default", 0.5):
                 assert now() == ("500ms", "off")
-            with sql.time_limit("default", 30.0):
+            with tuning.time_limit("default", 30.0):
                 assert now() == ("2s", "off")
         assert now() == outside
-    with pytest.raises(sql.TooSlow), sql.time_limit("default", 0.05):
+    with pytest.raises(tuning.TooSlow), tuning.time_limit("default", 0.05):
         sql.on("default")("SELECT pg_sleep(5)", {})
 
 
@@ -389,7 +389,7 @@ def test_stats_work_with_server_side_binding(database, options):
     hour = stats.RANGES["1h"]
     assert stats.series("bound", None, hour, "queue", queue="email", function=None).keys() == {"email"}
     assert stats.totals("bound", "default", hour, "worker")
-    with transaction.atomic("bound"), sql.time_limit("bound", 2.0):
+    with transaction.atomic("bound"), tuning.time_limit("bound", 2.0):
         rolled_up(sql.on("bound"))
 
 

@@ -13,7 +13,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.models import Worker
 from tests.support.rows import WORKER
 
@@ -101,12 +101,12 @@ def second_database(transactional_db, settings):
 @pytest.fixture
 def no_timeouts(monkeypatch):
     """Keeps a busy machine from leaving out a part of a page."""
-    set_local = sql._set_local
+    set_local = tuning._set_local
 
     def with_a_minute(alias, values, *args):
         return set_local(alias, {**values, "statement_timeout": "60s"}, *args)
 
-    monkeypatch.setattr(sql, "_set_local", with_a_minute)
+    monkeypatch.setattr(tuning, "_set_local", with_a_minute)
 
 
 GROUP = "/admin/dhara/task/dead/group/"

@@ -7,7 +7,7 @@ from django.db import connections, transaction
 
 from django_dhara import enqueue_many
 from django_dhara.compat import task_backends
-from django_dhara.database import notify, sql
+from django_dhara.database import notify, sql, tuning
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.models import Queue
@@ -54,7 +54,7 @@ def test_claim_by_id_skips_ineligible_tasks(db, columns):
 
 def test_claim_by_id_does_not_wait_for_a_locked_task(sessions):
     [other], task = sessions(1), a_task()
-    with other.connection.transaction(), sql.time_limit("default", 5):
+    with other.connection.transaction(), tuning.time_limit("default", 5):
         other.connection.execute("SELECT FROM dhara_task FOR KEY SHARE")
         assert claim_one(here, task.id, ALL, TERMS) == []
 

@@ -24,7 +24,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
 from django_dhara.database import sql
-from django_dhara.database.sql import skip_scan
+from django_dhara.database.fragments import skip_scan
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.states import State

@@ -18,7 +18,7 @@ from django_dhara.admin.queue_pages.queue_data import configured_queues, databas
 from django_dhara.admin.schedule_pages.schedule_data import fetch_tasks_by_id
 from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
-from django_dhara.database.sql import skip_scan
+from django_dhara.database.fragments import skip_scan
 from django_dhara.events import topics
 from django_dhara.models import Event, Task
 from django_dhara.tasks.backends import database_aliases

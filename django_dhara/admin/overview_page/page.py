@@ -23,7 +23,7 @@ from django_dhara.admin.overview_page import graphs, shard_table, tables
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.text import colored_label, format_name, relative_time_html
 from django_dhara.admin_urls import AdminUrls
-from django_dhara.database.sql import is_not_migrated
+from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.humanize import (
     NAME_BEGINS,
     NAME_ENDS,

@@ -24,7 +24,7 @@ from django_dhara.admin.links import link_or_text
 from django_dhara.admin.overview_page.tables import Cell, Table
 from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format_name
 from django_dhara.conf.shards import sharded_backends
-from django_dhara.database.sql import is_not_migrated
+from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.humanize import format_capped_count, format_number, format_rate
 from django_dhara.stats import COUNT_LIMIT, Overview
 from django_dhara.stats.attention_items import CRITICAL

@@ -15,7 +15,7 @@ from django.db.models import F
 
 from django_dhara import stats
 from django_dhara.admin import audit, databases
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import ActiveCounts
@@ -191,7 +191,7 @@ def load_queues(database: str, history_of: str | None = None, *, with_history: b
 
 
 def _read_with_timeout(database: str, load: Callable[[str], T]) -> T:
-    with sql.time_limit(database, stats.LIMIT_SECONDS):
+    with tuning.time_limit(database, stats.LIMIT_SECONDS):
         return load(database)
 
 

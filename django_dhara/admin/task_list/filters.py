@@ -16,8 +16,8 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin.lists import Choice, Group
 from django_dhara.admin.text import error_name, truncate, visible
-from django_dhara.database import sql
-from django_dhara.database.sql import skip_scan
+from django_dhara.database import sql, tuning
+from django_dhara.database.fragments import skip_scan
 from django_dhara.humanize import format_number
 from django_dhara.models import AWAITING, IN_LINE, REJOINED, SUSPECTED, WAITING
 from django_dhara.search import Search, Term, Value
@@ -134,9 +134,9 @@ _COUNT_STATES = "/* dhara:admin_states */ " + " UNION ALL ".join(
 def with_counts(states: Group, alias: str) -> Group:
     """Add the number of tasks to the choice of each state. If counting takes too long, leave the numbers out."""
     try:
-        with sql.time_limit(alias, COUNT_SECONDS, **USE_INDEXES) as execute:
+        with tuning.time_limit(alias, COUNT_SECONDS, **USE_INDEXES) as execute:
             rows = execute(_COUNT_STATES, {})
-    except sql.TooSlow:
+    except tuning.TooSlow:
         return states
     choices = [*states.choices]
     for place, state in enumerate(SHOWN_STATES, 1):  # the first choice is "All"

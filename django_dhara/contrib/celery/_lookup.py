@@ -16,8 +16,8 @@ from django.utils import timezone
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.contrib.celery import _notes, _order, _state, _values
+from django_dhara.database.fragments import skip_scan
 from django_dhara.database.locking import lock_tasks
-from django_dhara.database.sql import skip_scan
 from django_dhara.encoding import payload
 from django_dhara.operate import tasks
 from django_dhara.states import QUEUED, State

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
-from django_dhara.database import environment, sql
+from django_dhara.database import environment, sql, tuning
 from django_dhara.maintenance import pruner
 from django_dhara.management import flags
 from django_dhara.pruning import old_tasks, retention
@@ -44,7 +44,7 @@ class Command(flags.Command):
 
     def _count(self, backend: DharaBackend, backend_options: Options) -> None:
         database, keyed_seconds = backend_options.database, backend_options.retain_keyed_seconds
-        execute = partial(sql.run_without_jit, database)
+        execute = partial(tuning.run_without_jit, database)
         if mismatch := environment.find_mismatch(execute, database):
             self.stderr.write(f"Without --dry-run, this command would fail: {mismatch}.")
         for state, seconds in pruner.get_retention_periods(backend_options):
@@ -56,7 +56,7 @@ class Command(flags.Command):
             self.stdout.write(f"{count} would be erased")
 
     def _prune(self, backend: DharaBackend, backend_options: Options) -> None:
-        execute = partial(sql.run_without_jit, backend_options.database)
+        execute = partial(tuning.run_without_jit, backend_options.database)
         if mismatch := environment.find_mismatch(execute, backend_options.database):
             raise CommandError(f"{mismatch}.")
         erased_count = retention.erase_all(execute, backend.alias)

@@ -12,7 +12,7 @@ from django.db import connection
 from django.utils import timezone
 
 from django_dhara import models
-from django_dhara.database import sql
+from django_dhara.database import tuning
 from django_dhara.worker import loop
 from tests.app.tasks import nap
 from tests.support.polling import WaitExpired, until
@@ -38,7 +38,7 @@ def test_python_and_postgresql_share_one_clock(world):
 
 
 def test_statements_have_no_real_time_limit(world):
-    with sql.time_limit("default", 0.001, jit="off"):
+    with tuning.time_limit("default", 0.001, jit="off"):
         assert (value("SHOW statement_timeout"), value("SHOW jit")) == ("0", "off")
 
 

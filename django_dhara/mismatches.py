@@ -31,7 +31,7 @@ from django_dhara.access.redaction import is_redacting
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.conf import Options, read_with_fallbacks
-from django_dhara.database import sql
+from django_dhara.database import sql, tuning
 from django_dhara.encoding import payload, private, stored_options
 from django_dhara.encoding.annotations import annotations_of
 from django_dhara.encoding.restore import BATCH, RowKey, restore
@@ -219,7 +219,7 @@ class _Comparison:
         parameters = self._parameters | parameters
         try:
             return self._execute(statement.format(**self._source._asdict(), limit=""), parameters)
-        except (QueryCanceled, sql.TooSlow):
+        except (QueryCanceled, tuning.TooSlow):
             self._is_cut = True
             self._note(f"read only the first {FIRST_ROWS:,} {self._source.noun}s, because a query took too long")
             return self._execute(statement.format(**self._source._asdict(), limit=f"LIMIT {FIRST_ROWS}"), parameters)
@@ -286,7 +286,7 @@ class _Comparison:
                 continue
             try:
                 existing = _existing_keys(model, database, list(calls))
-            except (Error, ConnectionDoesNotExist, sql.TooSlow) as error:  # a migration may be unapplied
+            except (Error, ConnectionDoesNotExist, tuning.TooSlow) as error:  # a migration may be unapplied
                 self._note(f"could not look up the rows of {label} ({type(error).__name__})")
                 continue
             for key in (key for key in calls if key not in existing):
@@ -364,5 +364,5 @@ def _command_error(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) ->
 def _existing_keys(model: Any, database: str, keys: list[Any]) -> set[Any]:
     """Only the key is read, since the table may lack the model's newest columns."""
     rows = model._base_manager.using(database).order_by().values_list("pk", flat=True)  # noqa: SLF001
-    with sql.time_limit(database, QUERY_SECONDS) if connections[database].vendor == "postgresql" else nullcontext():
+    with tuning.time_limit(database, QUERY_SECONDS) if connections[database].vendor == "postgresql" else nullcontext():
         return {key for start in range(0, len(keys), BATCH) for key in rows.filter(pk__in=keys[start : start + BATCH])}
