@@ -21,7 +21,6 @@ tokens.py        tokens of the HTTP API
 entries.py       links to the overview and dead letters on the admin's index page
 navigation.py    the tabs and breadcrumbs of every page
 readonly.py      the base class of all pages
-forms.py         collects the errors of a page's forms
 lists.py         the base classes of all lists
 calls.py         shows a task as a call, such as `ship(order_id=26)`
 objects.py       shows the model instances among the arguments by name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -15,8 +15,8 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin.databases import time_limit
-from django_dhara.admin.text import age_html, format_name, visible
+from django_dhara.admin.databases import TooSlow, time_limit
+from django_dhara.admin.text import age_html, format_name, relative_time_html, visible
 
 #: The maximum number of log entries to load for an object, and the timeout for that query.
 MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
@@ -60,28 +60,35 @@ def write(user_id: Any, entries: Iterable[Entry], now: datetime) -> None:
         LogEntry.objects.bulk_create(rows, batch_size=1000)
 
 
-def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:
-    """Return an object's admin log entries, newest first. `most` is the maximum number of entries to return.
+def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry] | None:
+    """Return at most `most` of an object's admin log entries, newest first, or None if they take too long to load.
 
-    Raises:
-        TooSlow: the query timed out. This can happen because bulk changes write one entry per task, and
-            `object_id` is not indexed.
+    That can happen because bulk changes write one entry per task, and `object_id` is not indexed.
     """
     content_type = ContentType.objects.get_for_model(model)
     entries = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
-    with _query_timeout(entries.db):
-        return list(entries.order_by("-action_time", "-pk")[:most])
+    # The admin log may be in a different database from the tasks, and that database may not be PostgreSQL.
+    is_postgresql = connections[entries.db].vendor == "postgresql"
+    try:
+        with time_limit(entries.db, TIMEOUT_SECONDS) if is_postgresql else nullcontext():
+            return list(entries.order_by("-action_time", "-pk")[:most])
+    except TooSlow:
+        return None
 
 
-def _query_timeout(alias: str) -> AbstractContextManager[object]:
-    """Apply a query timeout if the admin log is stored in PostgreSQL.
+def log_rows(model: type[Model], key: str, now: datetime) -> list[tuple[str, str, str]]:
+    """Return the time, user and message of each of an object's log entries, for `entries.html`."""
+    return [
+        (
+            relative_time_html(each.action_time, now),
+            format_name(each.user.get_username()),
+            visible(each.get_change_message()),
+        )
+        for each in get_log_entries(model, key) or ()
+    ]
 
-    The admin log may be in a different database from the tasks, and that database may not be PostgreSQL.
-    """
-    return time_limit(alias, TIMEOUT_SECONDS) if connections[alias].vendor == "postgresql" else nullcontext()
 
-
-def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
+def format_pause(since: datetime, now: datetime, author: str) -> SafeString | str:
     """Return HTML that shows how long a queue has been paused and, if known, who paused it."""
     return format_html(_("{} by {}"), age_html(since, now), format_name(author)) if author else age_html(since, now)
 

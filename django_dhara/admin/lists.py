@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 from urllib.parse import urlencode
 
-from django.contrib.admin import SimpleListFilter
+from django.contrib.admin import SimpleListFilter, display
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import label_for_field, lookup_field
 from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.paginator import Page, Paginator
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
@@ -174,32 +174,31 @@ class CappedPaginator(Paginator):  # type: ignore[type-arg]
 class Filter(SimpleListFilter):
     """A filter with a fixed set of values, so that users cannot send arbitrary lookups."""
 
-    def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
-        super().__init__(request, params, model, model_admin)
-        if "\x00" in (self.value() or ""):
-            raise IncorrectLookupParameters("NUL")
+    #: The label and the condition of each value. A condition can be a function of the database alias.
+    options: ClassVar[Mapping[str, tuple[Any, Q | Callable[[str], Q]]]]
+    #: The condition that applies if no value is chosen.
+    default = Q()
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
+        return [(value, label) for value, (label, _condition) in self.options.items()]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if (value := self.value()) is None:
+            return queryset.filter(self.default)
+        if value not in self.options:
+            raise IncorrectLookupParameters(self.parameter_name)
+        _label, condition = self.options[value]
+        return queryset.filter(condition(queryset.db) if callable(condition) else condition)
 
 
-class DatabaseFilter(Filter):
-    """A filter that selects the database. It is hidden if there is only one database."""
+class DatabaseFilter(SimpleListFilter):
+    """Makes a list accept the parameter that selects the database. `ListControls.databases` has the links."""
 
     title = gettext_lazy("database")
     parameter_name = databases.PARAMETER
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        aliases = databases.database_aliases()
-        return [(alias, alias) for alias in aliases] if len(aliases) > 1 else []
-
-    def choices(self, changelist: ChangeList) -> Any:
-        for alias, display in self.lookup_choices:
-            yield {
-                "selected": alias == databases.selected_alias(self.request),
-                "query_string": changelist.get_query_string({self.parameter_name: alias}),
-                "display": display,
-            }
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-        """Do nothing, because the admin's `get_queryset()` already uses the selected database."""
+        return ()  # Django neither shows nor applies a filter without choices
 
 
 class BoundedChangeList(ListControls, ChangeList):
@@ -211,6 +210,11 @@ class BoundedChangeList(ListControls, ChangeList):
         self.title = capfirst(str(self.opts.verbose_name_plural))
         self.placeholder = self.search_help_text
         self.full_result_count = self.result_count  # Unfold adds its own count to the title if these differ
+
+    def get_results(self, request: HttpRequest) -> None:
+        super().get_results(request)
+        self.result_list = list(self.result_list)
+        self.model_admin.attach_details(request, self.result_list)  # type: ignore[attr-defined]
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
         return [*self.model_admin.get_ordering(request)]
@@ -226,8 +230,7 @@ class BoundedChangeList(ListControls, ChangeList):
 
     @property
     def groups(self) -> list[Group]:
-        specs = [spec for spec in self.filter_specs if not isinstance(spec, DatabaseFilter)]
-        return [Group(capfirst(str(spec.title)), [*self._choices(spec)]) for spec in specs]
+        return [Group(capfirst(str(spec.title)), [*self._choices(spec)]) for spec in self.filter_specs]
 
     def _choices(self, spec: Any) -> Iterator[Choice]:
         return (Choice(each["display"], each["query_string"], each["selected"]) for each in spec.choices(self))
@@ -261,3 +264,8 @@ class BoundedChangeList(ListControls, ChangeList):
     @property
     def summary(self) -> str:
         return self._summarize(self.result_count, self.total)
+
+
+def column(label: Any, format_cell: Callable[[Any], str]) -> Any:
+    """Return a method for `list_display` that passes each row to a function."""
+    return display(description=label)(lambda model_admin, row: format_cell(row))

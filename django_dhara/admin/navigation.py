@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from typing import Any, NamedTuple
-from urllib.parse import unquote, urlencode
+from urllib.parse import unquote
 
 from django.apps import apps
 from django.http import HttpRequest
@@ -11,6 +11,7 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases, entries
+from django_dhara.admin.links import with_query
 
 
 class Tab(NamedTuple):
@@ -31,18 +32,12 @@ def build_tabs(request: HttpRequest, context: Any) -> list[Tab]:
         if entry["admin_url"]
     }
     current = max((url for url in sections if request.path.startswith(unquote(url))), key=len, default="")
-    query = database_query(context.get("database") or databases.selected_alias(request))
+    query = databases.query_params(context.get("database") or databases.selected_alias(request))
     return [
         # Tokens are always in the same database.
-        Tab(entry["name"], url if entry.get("object_name") == "Token" else url + query, url == current)
+        Tab(entry["name"], url if entry.get("object_name") == "Token" else with_query(url, query), url == current)
         for url, entry in sections.items()
     ]
-
-
-def database_query(alias: str) -> str:
-    """Return the query string that selects a database in a link, or "" if there is only one database."""
-    params = databases.query_params(alias)
-    return f"?{urlencode(params)}" if params else ""
 
 
 def build_breadcrumbs(request: HttpRequest, context: Any) -> list[tuple[Any, str]]:

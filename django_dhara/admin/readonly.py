@@ -8,9 +8,11 @@ from typing import Any, ClassVar
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.utils import unquote
 from django.core import checks
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
 from django.db.models import Model, QuerySet
+from django.db.models.functions import Now
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -20,10 +22,11 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
-from django_dhara.admin.actions.action import Action
+from django_dhara.admin.actions.action import Action, Refusal
 from django_dhara.admin.links import with_query
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.overview_page.shard_table import read_shards
+from django_dhara.admin.queue_pages.queue_data import locate
 from django_dhara.admin.registration import PAGES, finish_registration
 from django_dhara.admin.text import visible
 from django_dhara.database.views import asks_to_migrate, non_atomic_view
@@ -44,8 +47,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     sortable_by = ()
     change_list_template = "admin/dhara/list/base.html"
     object_history_template = "admin/dhara/history.html"
-    #: The model's singular and plural verbose names.
-    names: ClassVar[tuple[Any, Any]]
     #: The fields in which `escape_object()` escapes invisible characters.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
     #: The options and methods of `ModelAdmin` that some of the pages do not use. Overriding one gives a warning.
@@ -63,7 +64,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
-        finish_registration(self, self.names)
+        finish_registration(self)
 
     class Media:
         js = tuple(Script(f"dhara/{name}.js", defer=True) for name in ("morph", "overview", "lists"))
@@ -82,12 +83,14 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return patterns
 
     def get_urls(self) -> list[Any]:
-        routes, patterns = PAGES[self.opts.concrete_model].routes, []
-        for key, action in self.routed_actions.items():
-            name = f"{self.opts.concrete_model._meta.model_name}_{key}"  # type: ignore[union-attr]  # noqa: SLF001
-            view = self.admin_site.admin_view(self._action_view(action))
+        """Each route in `registration.PAGES` leads to one of the `routed_actions`, or to a method like `log_view()`."""
+        patterns = []
+        for name, route in PAGES[self.opts.concrete_model].routes.items():
+            key = name.removeprefix(f"{self.opts.concrete_model._meta.model_name}_")  # type: ignore[union-attr]  # noqa: SLF001
+            action = self.routed_actions.get(key)
+            view = self.admin_site.admin_view(self._action_view(action) if action else getattr(self, f"{key}_view"))
             view = view if getattr(action, "is_atomic", True) else non_atomic_view(view)
-            patterns.append(path(routes[name], view, name=f"dhara_{name}"))
+            patterns.append(path(route, view, name=f"dhara_{name}"))
         return [*patterns, *super().get_urls()]
 
     def _action_view(self, action: Callable[..., Action]) -> Callable[..., HttpResponse]:
@@ -125,10 +128,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         hint = "Use the permissions of the app 'dhara' to limit users, and REDACT to hide arguments."
         warning = checks.Warning(message, hint=hint, obj=type(self), id="dhara.W025")
         return [*super().check(**kwargs), *([warning] if names else [])]
-
-    def admin_path(self, route: str, view: Callable[..., Any], name: str, **kwargs: Any) -> URLPattern:
-        """Return the URL pattern of a view, protected by `admin_view()`. The view also receives `kwargs`."""
-        return path(route, self.admin_site.admin_view(view), kwargs, name)
 
     def _needs_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
         notice_view = self.admin_site.admin_view(self._unsupported_view)
@@ -195,7 +194,15 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return self.changelist_class
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        return super().get_queryset(request).using(databases.selected_alias(request))
+        rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
+        return rows.using(databases.selected_alias(request))
+
+    def attach_details(self, request: HttpRequest, rows: list[Any]) -> None:
+        """Load whatever else the columns need for the rows of one page of the list."""
+
+    def find(self, request: HttpRequest, object_id: str) -> Any:
+        """Return the object that a URL refers to, with its alias as `database`, or None if there is none."""
+        return self.get_object(request, object_id)
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> Any:
         """Look up an object by id in every task database. Ids are unique across databases."""
@@ -287,7 +294,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 
 class DetailAdmin(ReadOnlyAdmin):
-    """Replaces Django's change form with `detail_view()`, a page that also shows the object's history."""
+    """Replaces Django's change form with a page that also shows the object's history."""
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
@@ -295,10 +302,33 @@ class DetailAdmin(ReadOnlyAdmin):
         self.check_read_access(request)
         if object_id is None:
             raise PermissionDenied
-        return self.detail_view(request, object_id, extra_context or {})
+        try:
+            found = self.find(request, object_id)
+            context = found and self.detail_context(request, found)
+        except Refusal as refusal:
+            return self.redirect_with_warning(request, refusal.result.message, refusal.result.url)
+        if context is None:
+            return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
+        return self.render_page(request, str(self.change_form_template), context | (extra_context or {}))
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
+    def detail_context(self, request: HttpRequest, found: Any, /) -> dict[str, Any] | None:
+        """Return the context for what `find()` has returned, or None if it does not exist. Raise `Refusal` to leave."""
         raise NotImplementedError
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         return HttpResponseRedirect(self.object_url(object_id))
+
+
+class NamedAdmin(DetailAdmin):
+    """The pages of objects that are known by their backend and name, and need not have a row."""
+
+    def find(self, request: HttpRequest, object_id: str) -> Any:
+        return locate(unquote(object_id), databases.selected_alias(request))
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        self.check_read_access(request)
+        context = self.list_context(request, databases.selected_alias(request))
+        return self.render_page(request, self.change_list_template, context | (extra_context or {}))
+
+    def list_context(self, request: HttpRequest, alias: str) -> dict[str, Any]:
+        raise NotImplementedError

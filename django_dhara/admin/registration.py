@@ -106,9 +106,9 @@ def replace_stand_in(model: type[Model], admin_class: type) -> None:
     stand_in.__bases__ = tuple(admin_class if base is StandIn else base for base in stand_in.__bases__)
 
 
-def finish_registration(model_admin: Any, names: tuple[Any, Any]) -> None:
+def finish_registration(model_admin: Any) -> None:
     """Give the model its verbose names, and add the index entries that belong to the tasks."""
-    model_admin.opts.verbose_name, model_admin.opts.verbose_name_plural = names
+    model_admin.opts.verbose_name, model_admin.opts.verbose_name_plural = PAGES[model_admin.opts.concrete_model].names
     if model_admin.opts.concrete_model is Task:
         entries.register_entries(model_admin.admin_site)
 
@@ -132,7 +132,7 @@ class StandIn(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
-        finish_registration(self, PAGES[self.opts.concrete_model].names)
+        finish_registration(self)
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import html
 import re
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
 from django.db.models import CharField, TextChoices
 from django.db.models.expressions import RawSQL
 from django.utils import timezone
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -99,9 +100,9 @@ def short_time_html(when: datetime) -> SafeString:
     return _time_element(when, exact_time(when)[:16], "future")
 
 
-def age_html(when: datetime, now: datetime) -> SafeString:
+def age_html(when: datetime | None, now: datetime) -> SafeString | str:
     """Return a `<time>` element that shows the time elapsed since `when`, such as "5 min"."""
-    return _time_element(when, format_duration(max(round((now - when).total_seconds()), 0)), "past")
+    return _time_element(when, format_duration(max(round((now - when).total_seconds()), 0)), "past") if when else "–"
 
 
 def _time_element(when: datetime, text: str, tense: str) -> SafeString:
@@ -126,6 +127,11 @@ def state_look(state: str) -> tuple[str, str, Any]:
 def alert(kind: str, text: str) -> SafeString:
     """Return a sentence that stands out in a status panel."""
     return format_html('<strong class="dhara-alert dhara-{}">{}</strong>', kind, text)
+
+
+def with_note(text: str, note: str) -> SafeString:
+    """Return a text, followed by a note that stands back."""
+    return format_html('{} <span class="dhara-quiet">{}</span>', text, note)
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:
@@ -154,6 +160,10 @@ def format_name(text: object, length: int | None = None) -> SafeString:
     return format_html('<bdi class="dhara-name" title="{}">{}</bdi>', full_name, parts)
 
 
+def format_names(names: Iterable[object]) -> SafeString:
+    return format_html_join(", ", "{}", zip(map(format_name, names)))
+
+
 def error_name(path: str) -> str:
     """Return the name of an exception class as a traceback shows it: "KeyError" instead of "builtins.KeyError"."""
     return path.removeprefix("builtins.")
@@ -168,7 +178,7 @@ def worker_name(worker: Any, address: str = "") -> SafeString:
     name_html = format_html('<a href="{}">{}</a>', address, name_html) if address else name_html
     if worker.host in worker.name and str(worker.pid) in worker.name:
         return name_html
-    return format_html('{} <span class="dhara-quiet">{}</span>', name_html, host_and_pid(worker))
+    return with_note(name_html, host_and_pid(worker))
 
 
 def host_and_pid(worker: Any) -> SafeString:

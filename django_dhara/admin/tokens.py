@@ -9,11 +9,9 @@ from typing import Any, ClassVar
 from django import forms
 from django.contrib import admin
 from django.contrib.admin.models import ADDITION
-from django.core.exceptions import ValidationError
 from django.db.models import QuerySet
-from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
-from django.utils.html import format_html, format_html_join
+from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
@@ -25,9 +23,10 @@ from django_dhara.access.gate import disable_caching
 from django_dhara.admin import audit, databases
 from django_dhara.admin.actions.action import Action, Result
 from django_dhara.admin.actions.rows import DONE, RowAction
+from django_dhara.admin.lists import column
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
-from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
+from django_dhara.admin.registration import replace_stand_in
+from django_dhara.admin.text import colored_label, format_name, format_names, relative_time_html, visible
 from django_dhara.models import Token
 
 #: Maps each scope to the permissions that a user must have to create a token with that scope.
@@ -120,22 +119,6 @@ class TokenForm(forms.Form):
             raise forms.ValidationError(_("This time has already passed. Enter a time in the future."))
         return expires_at
 
-    @sensitive_variables()
-    def save(self, created_by: str) -> tuple[Token, str] | None:
-        """Create the token and return it with its secret. If the data is invalid, add a form error and return None."""
-        data = self.cleaned_data
-        try:
-            return tokens.create(
-                data["name"],
-                data["scopes"],
-                queues=data["queues"],
-                expires_at=data["expires_at"],
-                created_by=created_by,
-            )
-        except ValueError as error:
-            self.add_error(None, ValidationError(str(error)))
-            return None
-
 
 class AddToken(Action):
     """Shows the form, and then the new token's secret. The secret is never shown again."""
@@ -166,9 +149,11 @@ class AddToken(Action):
 
     @sensitive_variables()
     def perform(self) -> Result | None:
-        if (created := self.form.save(self.request.user.get_username())) is None:
+        try:
+            token, secret = tokens.create(**self.form.cleaned_data, created_by=self.request.user.get_username())
+        except ValueError as error:
+            self.form.add_error(None, str(error))
             return None
-        token, secret = created
         context = {"title": _("New token"), "trail": self.model_admin.breadcrumbs(), "back": self.back}
         context |= {"token": token, "secret": secret}
         page = disable_caching(self.model_admin.render_page(self.request, "admin/dhara/token/made.html", context))
@@ -203,7 +188,6 @@ class Revoke(RowAction):
 
 
 class TokenAdmin(ReadOnlyAdmin):
-    names = PAGES[Token].names
     list_display = ("name_", "status_", "scopes_", "queues_", "created_", "expires_", "used_")
     search_fields = ("name",)
     search_help_text = gettext_lazy("Search by name.")
@@ -213,15 +197,15 @@ class TokenAdmin(ReadOnlyAdmin):
     change_form_template = "admin/dhara/token/page.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        rows: QuerySet[Any] = admin.ModelAdmin.get_queryset(self, request).using(tokens.alias()).annotate(now=Now())
-        return rows
+        return super().get_queryset(request).using(tokens.alias())
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("dhara.add_token")
 
-    @admin.display(description=gettext_lazy("name"))
-    def name_(self, token: Any) -> SafeString:
-        return format_name(token.name)
+    name_ = column(gettext_lazy("name"), lambda token: format_name(token.name))
+    scopes_ = column(gettext_lazy("scopes"), lambda token: ", ".join(map(visible, token.scopes)))
+    queues_ = column(gettext_lazy("queues"), lambda token: format_names(token.queues) or _("all"))
+    created_ = column(gettext_lazy("created"), lambda token: relative_time_html(token.created_at, token.now))
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, token: Any) -> SafeString:
@@ -231,18 +215,6 @@ class TokenAdmin(ReadOnlyAdmin):
         if token.expires_at and token.expires_at <= token.now:
             return colored_label("canceled", "■", _("Expired"))
         return colored_label("completed", "✓", _("Valid"))
-
-    @admin.display(description=gettext_lazy("scopes"))
-    def scopes_(self, token: Any) -> str:
-        return ", ".join(map(visible, token.scopes))
-
-    @admin.display(description=gettext_lazy("queues"))
-    def queues_(self, token: Any) -> SafeString | str:
-        return format_html_join(", ", "{}", ((format_name(queue),) for queue in token.queues)) or _("all")
-
-    @admin.display(description=gettext_lazy("created"))
-    def created_(self, token: Any) -> SafeString | str:
-        return relative_time_html(token.created_at, token.now)
 
     @admin.display(description=gettext_lazy("expires"))
     def expires_(self, token: Any) -> SafeString | str:

@@ -16,43 +16,25 @@ from typing import TYPE_CHECKING
 from django_dhara.lazy import import_on_first_use
 
 if TYPE_CHECKING:
-    from django_dhara.search.language import (
-        FIELDS,
-        TEXT,
-        Field,
-        Search,
-        SearchError,
-        SearchProblem,
-        Term,
-        Value,
-        parse,
-        redact,
-    )
+    from django_dhara.search.language import FIELDS, TEXT, Search, SearchError, Term, Value, parse, redact
     from django_dhara.search.results import MAX_COUNTED, CursorError, MatchCount, Page, ScanExtent, count, page, walk
-    from django_dhara.search.state_words import suggest_term
-    from django_dhara.search.times import parse_duration_seconds, parse_iso_time
 
 __all__ = [
     "FIELDS",
     "MAX_COUNTED",
     "TEXT",
     "CursorError",
-    "Field",
     "MatchCount",
     "Page",
     "ScanExtent",
     "Search",
     "SearchError",
-    "SearchProblem",
     "Term",
     "Value",
     "count",
     "page",
     "parse",
-    "parse_duration_seconds",
-    "parse_iso_time",
     "redact",
-    "suggest_term",
     "walk",
 ]
 
@@ -60,9 +42,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
     __getattr__ = import_on_first_use(
         __name__,
         {
-            "language": "FIELDS TEXT Field Search SearchError SearchProblem Term Value parse redact",
+            "language": "FIELDS TEXT Search SearchError Term Value parse redact",
             "results": "MAX_COUNTED CursorError MatchCount Page ScanExtent count page walk",
-            "state_words": "suggest_term",
-            "times": "parse_duration_seconds parse_iso_time",
         },
     )

@@ -215,7 +215,6 @@ def count(
     search: Search,
     *,
     most: int = MAX_COUNTED,
-    now: datetime | None = None,
     below: UUID | None = None,
     until: datetime | None = None,
 ) -> MatchCount:
@@ -227,7 +226,7 @@ def count(
     Raises:
         TooSlow: the search timed out, even with the smallest window that was tried.
     """
-    now, search = now or timezone.now(), resolve_ids(search, alias)
+    now, search = timezone.now(), resolve_ids(search, alias)
     source = choose_source(search, alias, now, by_id=below is not None)
     condition = conditions(remaining_terms(search, source), alias, now) & _enqueued_until(until)
     start = _Cursor((below,)) if below else _Cursor()

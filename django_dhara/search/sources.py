@@ -16,6 +16,7 @@ from django.db.models.expressions import RawSQL
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
+from django_dhara.database.fragments import skip_scan
 from django_dhara.database.times import to_utc
 from django_dhara.database.tuning import TooSlow, time_limit
 from django_dhara.models import REJOINED, Attempt, Task, TaskQuerySet
@@ -142,16 +143,8 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
 #: does not use the key index.
 MAX_FUNCTIONS = 2000
 
-# This emulates a skip scan, reading one index entry per function. It is raw SQL because the ORM does not support WITH
-# RECURSIVE.
-_FUNCTIONS_WITH_KEYS = """/* dhara:search_keyed */
-WITH RECURSIVE keyed AS (
-    (SELECT function FROM dhara_task WHERE idempotency_key IS NOT NULL ORDER BY function LIMIT 1)
-    UNION ALL
-    SELECT following.function FROM keyed CROSS JOIN LATERAL (
-        SELECT function FROM dhara_task
-        WHERE idempotency_key IS NOT NULL AND function > keyed.function ORDER BY function LIMIT 1) AS following
-)
+_FUNCTIONS_WITH_KEYS = f"""/* dhara:search_keyed */
+WITH RECURSIVE {skip_scan("keyed", "dhara_task", "function", "idempotency_key IS NOT NULL")}
 SELECT function FROM keyed LIMIT %(most)s
 """
 

@@ -34,10 +34,6 @@ def shown_state() -> RawSQL:
     return RawSQL(SHOWN_STATE, (), CharField())  # noqa: S611 - a constant
 
 
-def stored_state(shown: str) -> State:
-    return State.PENDING if shown in Pending.values else State(shown)
-
-
 def state_label(state: str) -> str:
     return str((Pending(state) if state in Pending.values else State(state)).label)
 

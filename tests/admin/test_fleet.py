@@ -79,9 +79,13 @@ def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     body = shown(client.get(LIST))
     assert "mail ✓ Active 2 40 s 1 1" in body
     [line] = client.get(LIST).context["rows"]
-    assert (line.recent.failed, line.hour.failed, line.row.recent_totals()[0].runs) == ("3", "3", 93)
-    assert (line.recent.latency, line.hour.latency) == ("252 ms", "997 ms")
-    assert line.recent.rate == "6"
+    assert (line.recent["failed"], line.hour["failed"], sum(point.tally.runs for point in line.row.points)) == (
+        "3",
+        "3",
+        93,
+    )
+    assert (line.recent["latency"], line.hour["latency"]) == ("252 ms", "997 ms")
+    assert line.recent["rate"] == "6"
     assert len(line.row.servers) == 1
 
 

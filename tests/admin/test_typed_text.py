@@ -25,7 +25,7 @@ from django_dhara.encoding.annotations import Annotation
 from django_dhara.encoding.typed import to_plain
 from django_dhara.models import Task
 from django_dhara.search.conditions import conditions
-from django_dhara.search.times import parse_moment
+from django_dhara.search.times import parse_duration_seconds, parse_moment
 from tests.app.models import Parcel
 from tests.app.typed import untyped
 from tests.support.rows import a_task
@@ -246,7 +246,7 @@ def test_a_duration_or_a_count_on_a_page_can_be_typed_back(number, language):
     with translation.override(language):
         text = humanize.format_duration(number)
         assert humanize.format_duration(field_for(timedelta).clean(text).total_seconds()) == text
-        assert humanize.format_duration(search.parse_duration_seconds(text)) == text
+        assert humanize.format_duration(parse_duration_seconds(text)) == text
         assert field_for(int).clean(humanize.format_number(int(number))) == int(number)
 
 

@@ -23,7 +23,7 @@ from django_dhara.humanize import strip_isolates
 from django_dhara.limits import explain as limit_explain
 from django_dhara.limits import rules
 from django_dhara.models import LimitKey, Task
-from django_dhara.search.state_words import SHOWN_STATES, stored_state
+from django_dhara.search.state_words import SHOWN_STATES, Pending
 from django_dhara.states import QUEUED
 from django_dhara.stats import current
 from django_dhara.steps.explain import WAIT_KINDS
@@ -42,7 +42,7 @@ from tests.support.worker_rows import worker_row
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("frozen_clock")]
 
-TABS = [str(state.label) for state in SHOWN_STATES if stored_state(state) in QUEUED]
+TABS = [str(state.label) for state in SHOWN_STATES if state in (*Pending, *QUEUED)]
 HOUR = timedelta(hours=1)
 
 

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
+from django import forms
 from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
@@ -119,12 +120,17 @@ class Action:
         return bool(self.model_admin.may(self.request, self.permission))
 
     @cached_property
+    def found(self) -> Any:
+        """The object that the URL refers to, or None."""
+        return self.model_admin.find(self.request, self.object_id) if self.object_id else None
+
+    @cached_property
     def database(self) -> str:
         """The database that the action changes. It must be the same for a second submission, even after a deletion.
 
         It is "" for a task whose backend has no database.
         """
-        return databases.selected_alias(self.request)
+        return str(self.found.database if self.found else databases.selected_alias(self.request))
 
     @property
     def back(self) -> str:
@@ -150,6 +156,13 @@ class Action:
     def perform(self) -> Result | None:
         """Make the change. Return None to show the form again, after adding an error to it."""
         raise NotImplementedError
+
+    @property
+    def target(self) -> Any:
+        """Like `found`, but the action is refused if there is no such object."""
+        if self.found is None:
+            raise self.missing()
+        return self.found
 
     def missing(self) -> Refusal:
         """Return the refusal for an object that does not exist."""
@@ -181,3 +194,12 @@ def summarize(templates: Mapping[str, Any], counts: Mapping[str, int], **values:
 def with_count(template: Any, count: int, **values: str) -> str:
     """Insert a count into a plural message, in the user's number format."""
     return str(template % {"count": count, **values}).replace(str(count), format_number(count), 1)
+
+
+def list_errors(*parts: forms.Form | None) -> list[tuple[forms.BoundField | None, Any]]:
+    """Return all errors for the summary at the top of `form.html`, each with its field if that is visible."""
+    errors: list[tuple[forms.BoundField | None, Any]] = []
+    for form in (form for form in parts if form is not None):
+        errors += [(None, error) for error in form.non_field_errors()]
+        errors += [(None if field.is_hidden else field, error) for field in form for error in field.errors]
+    return errors

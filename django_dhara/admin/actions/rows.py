@@ -50,14 +50,11 @@ class RowAction(Action):
     def entry(self, row: Any) -> audit.Entry:
         return audit.entry_for(row, self.logged)
 
-    def find(self) -> Any:
-        return self.model_admin.get_object(self.request, self.object_id)
-
     @cached_property
     def rows(self) -> list[Any]:
         """The rows that still exist."""
         if self.object_id:
-            return [row] if (row := self.find()) else []
+            return [self.target]
         if self.request.POST.get("select_across") == "1":
             try:
                 return [*self.model_admin.get_changelist_instance(self.request).queryset[:MAX_ROWS]]
@@ -66,8 +63,6 @@ class RowAction(Action):
         return [*self.model_admin.get_queryset(self.request).filter(pk__in=self.model_admin.selected_ids(self.request))]
 
     def is_ready(self) -> bool:
-        if self.object_id and not self.rows:
-            raise self.missing()
         if not self.rows:
             raise Refusal(_("Nothing was changed. Select at least one row and an action."))
         return super().is_ready()

@@ -19,7 +19,6 @@ from django.db.models import BooleanField, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 
-from django_dhara.access import logs
 from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
@@ -261,9 +260,7 @@ def load_sample(alias: str, tasks: TaskQuerySet, *, may_see_logs: bool = False) 
     if task is None:
         return None
     attempt = task_data.attempts_of(alias, task.pk).first()
-    task_data.mask_secrets(alias, task, filter(None, [attempt]))
-    if attempt:
-        attempt.trace = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
+    task_data.mask_secrets(alias, task, filter(None, [attempt]), may_see_logs=may_see_logs)
     sections = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []
     payload = next((document for document in task_data.build_documents(task) if document.name == "payload"), None)
     return Sample(task, attempt, sections, payload)

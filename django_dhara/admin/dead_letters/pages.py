@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
-from django.urls import path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -35,6 +34,7 @@ from django_dhara.admin.text import (
     visible_lines,
 )
 from django_dhara.database.times import to_utc
+from django_dhara.search.times import parse_iso_time
 
 #: The dimensions of a group's chart: the width of a bar, the gap between bars, and the maximum height of a bar.
 BAR_WIDTH, BAR_GAP, HEIGHT = 4, 1, 22
@@ -64,29 +64,9 @@ def hourly_bars(hours: list[int]) -> list[Bar]:
 class DeadLettersAdmin(ReadOnlyAdmin):
     """The dead letter views. Their URLs are nested under the task list."""
 
-    def get_urls(self) -> list[Any]:
-        urls = [
-            self.admin_path("dead/", self._redirect_on_timeout(self.dead_view), "dhara_task_dead"),
-            self.admin_path("dead/group/", self._redirect_on_timeout(self.dead_group_view), "dhara_task_dead_group"),
-        ]
-        # The admin's index page links to the list of groups by a URL name that Django chooses (see entries.py), so
-        # register the view under that name as well.
-        entry = path("dead/", urls[0].callback, name="dhara_deadletter_changelist")
-        return [*urls, entry, *super().get_urls()]
-
-    def _redirect_on_timeout(
-        self, view: Callable[[HttpRequest], HttpResponse]
-    ) -> Callable[[HttpRequest], HttpResponse]:
-        """Wrap a view so that it redirects to the task list with an error message if its queries time out."""
-
-        def wrapper(request: HttpRequest) -> HttpResponse:
-            try:
-                return view(request)
-            except databases.TooSlow:
-                message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
-                return self.redirect_with_warning(request, message)
-
-        return wrapper
+    def _timed_out(self, request: HttpRequest) -> HttpResponse:
+        message = _("The query timed out after %g seconds.") % grouping.TIMEOUT_SECONDS
+        return self.redirect_with_warning(request, message)
 
     def dead_view(self, request: HttpRequest) -> HttpResponse:
         """Show the list of dead task groups."""
@@ -95,8 +75,10 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         order = request.GET.get("o", "last")
         if order not in grouping.SORT_COLUMNS:
             raise BadRequest("Invalid sort order.")
-        alias = databases.selected_alias(request)
-        result = grouping.load_groups(alias, function=function, order=order)
+        try:
+            result = grouping.load_groups(databases.selected_alias(request), function=function, order=order)
+        except databases.TooSlow:
+            return self._timed_out(request)
         listed = MemoryList(
             request,
             self.opts,
@@ -119,6 +101,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         }
         return self._render(request, "dead", context)
 
+    #: The admin's index page links to the list of groups by a URL name that Django chooses; see entries.py.
+    deadletter_changelist_view = dead_view
+
     def _group_row(self, request: HttpRequest, group: grouping.Group, now: Any) -> dict[str, Any]:
         return {
             "url": self._url(request, "dead_group", **group.parameters),
@@ -139,10 +124,13 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         self.check_read_access(request)
         alias, key = databases.selected_alias(request), _parse_group_key(request.GET)
         tasks = grouping.tasks_in_group(alias, key)
-        with databases.time_limit(alias, grouping.TIMEOUT_SECONDS):
-            page = grouping.get_task_page(tasks, key[3], _parse_cursor(request.GET))
-            count = grouping.capped_count(tasks)
-            sample = grouping.load_sample(alias, tasks, may_see_logs=self.may_see_logs(request))
+        try:
+            with databases.time_limit(alias, grouping.TIMEOUT_SECONDS):
+                page = grouping.get_task_page(tasks, key[3], _parse_cursor(request.GET))
+                count = grouping.capped_count(tasks)
+                sample = grouping.load_sample(alias, tasks, may_see_logs=self.may_see_logs(request))
+        except databases.TooSlow:
+            return self._timed_out(request)
         page_tasks = page[: grouping.TASKS_PER_PAGE]
         calls = load_calls(alias, (task.pk for task in page_tasks))
         context = {
@@ -277,6 +265,6 @@ def _parse_cursor(query_params: Mapping[str, str]) -> tuple[datetime, UUID] | No
     if "before" not in query_params:
         return None
     try:
-        return search.parse_iso_time(query_params["before"]), UUID(query_params.get("id", ""))
+        return parse_iso_time(query_params["before"]), UUID(query_params.get("id", ""))
     except ValueError as error:
         raise BadRequest("Invalid pagination cursor.") from error

@@ -53,10 +53,7 @@ class Chart:
     legend: Sequence[tuple[str, str]] = ()
     #: The data points of each line, in seconds. This is set only for charts that show durations.
     lines: Sequence[Sequence[float | None]] = ()
-
-    @property
-    def height(self) -> int:
-        return HEIGHT
+    height: int = HEIGHT
 
 
 class Bar(NamedTuple):
@@ -110,9 +107,7 @@ def _segment_path(points: Sequence[tuple[float, float]]) -> str:
     (x, y), *other_points = points
     if not other_points:
         return f"M{_format_coordinate(x - INTERVAL_WIDTH / 2)} {_format_coordinate(y)}h{INTERVAL_WIDTH}"
-    return f"M{_format_coordinate(x)} {_format_coordinate(y)}" + "".join(
-        f"L{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in other_points
-    )
+    return "M" + "L".join(f"{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in points)
 
 
 def draw_tooltip_columns(texts: Iterable[str]) -> SafeString:

@@ -58,20 +58,8 @@ class Replay(Action):
     is_atomic = False  # it waits for other transactions to end
 
     @cached_property
-    def location(self) -> tuple[str, str, str]:
-        """The topic's database, backend and name."""
-        key = unquote(self.object_id)
-        if (location := event_data.locate_topic(key, databases.selected_alias(self.request))) is None:
-            raise self.missing()
-        return location
-
-    @cached_property
-    def database(self) -> str:
-        return self.location[0]
-
-    @cached_property
     def choice(self) -> dict[str, str]:
-        form = ReplayForm(event_data.load_subscriptions().of.get(self.location[2], ()), self.request.POST)
+        form = ReplayForm(event_data.load_subscriptions().of.get(self.target.name, ()), self.request.POST)
         if not form.is_valid():
             raise Refusal(_("Choose a subscriber and a time range."))
         return form.cleaned_data
@@ -83,10 +71,10 @@ class Replay(Action):
     def _count_missing(self, hours: int) -> int:
         try:
             with databases.time_limit(self.database, TIMEOUT_SECONDS):
-                since = timedelta(hours=hours)
-                return event_data.count_missing_events(*self.location, self.choice["subscriber"], since, MAX_REPLAYED)
+                since, subscriber = timedelta(hours=hours), self.choice["subscriber"]
+                return event_data.count_missing_events(self.target, subscriber, since, MAX_REPLAYED)
         except databases.TooSlow:
-            raise Refusal(timeout_message(self.location[2])) from None
+            raise Refusal(timeout_message(self.target.name)) from None
 
     def is_ready(self) -> bool:
         if self.count > MAX_REPLAYED:
@@ -113,11 +101,11 @@ class Replay(Action):
             "title": ngettext("Send %s event?", "Send %s events?", self.count) % format_number(self.count),
             "description": format_html(text, format_name(self.choice["subscriber"])),
             "hidden": self.choice,
-            "trail": self.model_admin.breadcrumbs((visible(self.location[2]), self.back)),
+            "trail": self.model_admin.breadcrumbs((visible(self.target.name), self.back)),
         }
 
     def perform(self) -> Result:
-        path, (_database, backend, name) = self.choice["subscriber"], self.location
+        path, (_database, backend, name) = self.choice["subscriber"], self.target
         topic, since = topics.Topic(name, backend=backend), timedelta(hours=int(self.choice["hours"]))
         subscriber: Any = registry.resolve(path)
         count, failure, logged_failure = 0, "", ""

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar
 
-from django.contrib.admin.utils import quote, unquote
-from django.http import HttpRequest, HttpResponse
+from django.contrib.admin.utils import quote
+from django.http import HttpRequest
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara.admin import databases, links
+from django_dhara.admin import audit, databases, links
+from django_dhara.admin.actions.action import Refusal
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.event_pages.changes import MAX_REPLAYED, Replay, ReplayForm, timeout_message
 from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHOWN, TopicRow
 from django_dhara.admin.lists import CappedPaginator, MemoryList
-from django_dhara.admin.queue_pages import history
-from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
+from django_dhara.admin.queue_pages.queue_data import Location, make_key
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, NamedAdmin
+from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, indent_json, relative_time_html, visible
 from django_dhara.humanize import format_capped_count, format_number, truncate_name
@@ -29,17 +30,15 @@ from django_dhara.tasks import registry
 EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
 
 
-class EventAdmin(DetailAdmin):
+class EventAdmin(NamedAdmin):
     """The admin for topics. Topics have no table: a topic is just a name used by events and subscriptions."""
 
-    names = PAGES[Event].names
+    change_list_template = "admin/dhara/event/list.html"
+    change_form_template = "admin/dhara/event/page.html"
     routed_actions: ClassVar = {"replay": Replay}
     missing = gettext_lazy("Topic %s does not exist.")
 
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of topics. POST requests are not allowed."""
-        self.check_read_access(request)
-        alias = databases.selected_alias(request)
+    def list_context(self, request: HttpRequest, alias: str) -> dict[str, Any]:
         subscriptions = event_data.load_subscriptions()
         now = databases.now(alias)
         try:
@@ -55,7 +54,7 @@ class EventAdmin(DetailAdmin):
             placeholder=_("Search by topic or subscriber."),
             statuses={"unheard": (_("No subscribers"), lambda row: not row.subscribers)},
         )
-        context = {
+        return {
             "title": _("Events"),
             "cl": topics,
             "now": now,
@@ -64,7 +63,6 @@ class EventAdmin(DetailAdmin):
             "is_slow": timed_out,
             "has_backends": len({row.backend for row in rows}) > 1,
         }
-        return self.render_page(request, "admin/dhara/event/list.html", {**context, **(extra_context or {})})
 
     def _topic_row(self, row: TopicRow, now: Any) -> dict[str, Any]:
         return {
@@ -76,21 +74,16 @@ class EventAdmin(DetailAdmin):
             "more": format_number(len(row.subscribers) - MAX_TASKS_SHOWN) if row.subscribers[MAX_TASKS_SHOWN:] else "",
         }
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show a topic with its subscribers and events."""
-        location = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
-        if location is None:
-            return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
+    def detail_context(self, request: HttpRequest, location: Location) -> dict[str, Any]:
         try:
-            with databases.time_limit(location[0], TIMEOUT_SECONDS):
-                context = self._topic_context(request, unquote(object_id), *location)
+            with databases.time_limit(location.database, TIMEOUT_SECONDS):
+                return self._topic_context(request, *location)
         except databases.TooSlow:
-            return self.redirect_with_warning(request, timeout_message(location[2]))
-        return self.render_page(request, "admin/dhara/event/page.html", {**context, **extra_context})
+            raise Refusal(timeout_message(location.name)) from None
 
-    def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
+    def _topic_context(self, request: HttpRequest, alias: str, backend: str, topic: str) -> dict[str, Any]:
         subscriptions, now = event_data.load_subscriptions(), databases.now(alias)
-        subscribers = subscriptions.of.get(topic, [])
+        subscribers, key = subscriptions.of.get(topic, []), make_key(backend, topic)
         page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS_PER_PAGE).get_page(request.GET.get("p"))
         rows = list(page)
         has_arguments = any(event.text is not None for event in rows)
@@ -108,7 +101,7 @@ class EventAdmin(DetailAdmin):
             "max_replayed": format_number(MAX_REPLAYED),
             "page": page,
             "events": [*_format_events(alias, rows, subscribers, now, self.admin_site.name)],
-            "entries": [*history.log_rows(Event, key, now)],
+            "entries": audit.log_rows(Event, key, now),
         }
 
     def _subscriber_row(self, path: str, alias: str) -> tuple[SafeString | str, str]:

@@ -14,7 +14,7 @@ from django.db.models.functions import Left, Length
 from django_dhara.access import redaction
 from django_dhara.access.columns import displayed_text
 from django_dhara.admin import databases
-from django_dhara.admin.queue_pages.queue_data import configured_queues, database_for_backend, make_key, parse_key
+from django_dhara.admin.queue_pages.queue_data import Location, configured_queues, make_key
 from django_dhara.admin.schedule_pages.schedule_data import fetch_tasks_by_id
 from django_dhara.conf.shards import all_shards
 from django_dhara.database import sql
@@ -92,13 +92,6 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
     return sorted(rows, key=lambda row: (row.name, row.backend))
 
 
-def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
-    """Return the database alias, backend and name of the topic with this key, or None if the key is invalid."""
-    key_parts = parse_key(key)
-    alias = (database_for_backend(key_parts[0]) if key_parts else None) or default
-    return (alias, *key_parts) if key_parts else None
-
-
 def events(alias: str, backend: str, topic: str) -> Any:
     """Return a topic's events, newest first, annotated with their arguments as text. Long text is truncated."""
     text = displayed_text("payload")
@@ -147,8 +140,9 @@ def extract_kwargs(text: str) -> str:
         return text
 
 
-def count_missing_events(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
+def count_missing_events(location: Location, subscriber: str, since: timedelta, most: int) -> int:
     """Count the stored events that a subscriber has not received, up to a maximum of `most + 1`."""
+    alias, backend, topic = location
     stored_events = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
     return stored_events.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

@@ -33,9 +33,6 @@ _MEDIA = Media(
 class FlowAdmin(ReadOnlyAdmin):
     """The flow page. A flow's URL is nested under the URL of a task, which can be any task in the flow."""
 
-    def get_urls(self) -> list[Any]:
-        return [self.admin_path("<uuid:task_id>/flow/", self.flow_view, "dhara_task_flow"), *super().get_urls()]
-
     def flow_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         self.check_read_access(request)
         task = self.get_object(request, str(task_id))

@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import Any
 
 from django import forms
-from django.contrib.admin.utils import unquote
 from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -18,7 +17,7 @@ from django_dhara.access import redaction
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.actions.action import Action, Refusal, Result
 from django_dhara.admin.limit_pages import limit_text
-from django_dhara.admin.queue_pages import history, queue_data
+from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.text import exact_time, visible
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
@@ -235,15 +234,10 @@ class ChangeLimit(Action):
         self.form_class, self.permission, self.has_page = form_class, form_class.permission, bool(form_class.title)
 
     @cached_property
-    def database(self) -> str:
-        return queue_data.database_for_key(unquote(self.object_id), databases.selected_alias(self.request))
-
-    @cached_property
     def declared(self) -> tuple[Subject, Any]:
         """The limit, and its rule in the code."""
-        limit = parse_limit_id(self.object_id)
-        declared = limit and limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name)
-        if not (limit and declared):
+        limit = self.target
+        if not (declared := limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name)):
             raise self.missing()
         return limit, declared.rule
 
@@ -291,13 +285,6 @@ class ChangeFunction(ChangeLimit):
         return {"title": _("Pause a function"), "trail": trail}
 
 
-def parse_limit_id(object_id: str) -> Subject | None:
-    """Return the limit that a URL refers to, or None if the backend in the URL does not support limits."""
-    backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
-    alias = queue_data.database_for_backend(backend)
-    return Subject(alias, backend, limit) if alias else None
-
-
 def _pausable_functions(alias: str) -> Iterator[Subject]:
     """Yield every function that is imported in this process, uses a limit, or has been paused."""
     for backend in queue_data.configured_queues(alias):
@@ -318,7 +305,7 @@ def history_entries(key: str, now: datetime, name: str = "") -> Iterator[tuple[s
 
     If the keys of the limit `name` are hidden now, they are also hidden in older entries.
     """
-    for when, user, message in history.log_rows(Limit, key, now):
+    for when, user, message in audit.log_rows(Limit, key, now):
         yield when, user, _redact_key(name, message)
 
 

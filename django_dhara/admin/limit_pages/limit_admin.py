@@ -7,24 +7,26 @@ from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar
 
-from django.contrib.admin.utils import quote, unquote
+from django.contrib.admin.utils import quote
 from django.core.paginator import Paginator
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import redaction
 from django_dhara.admin import databases, links
+from django_dhara.admin.actions.action import Refusal
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID
 from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import queue_data
-from django_dhara.admin.readonly import TIMEOUT_SECONDS, DetailAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, NamedAdmin
+from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.humanize import format_number
 from django_dhara.limits.keys import format_key_value
+from django_dhara.limits.overrides import Subject
 from django_dhara.models import Limit
 from django_dhara.stats import limits
 from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
@@ -33,14 +35,15 @@ from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFuncti
 KEYS_PER_PAGE, MAX_TASKS_SHOWN = 25, 20
 
 
-class LimitAdmin(DetailAdmin):
+class LimitAdmin(NamedAdmin):
     """The admin for limits.
 
     URLs identify a limit by name rather than by primary key, because a limit can have several database rows (one for
     each version of its declaration) or none at all.
     """
 
-    names = PAGES[Limit].names
+    change_list_template = "admin/dhara/limit/list.html"
+    change_form_template = "admin/dhara/limit/page.html"
     routed_actions: ClassVar = {
         **{verb: partial(changes.ChangeLimit, form_class=form) for verb, form in FORMS.items()},
         **{f"{verb}_function": partial(changes.ChangeFunction, form_class=FORMS[verb]) for verb in ("pause", "resume")},
@@ -50,19 +53,21 @@ class LimitAdmin(DetailAdmin):
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> None:
         """Return None, because these pages look up limits by name and never load a single `Limit` row."""
 
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of limits and paused functions. POST requests are not allowed."""
-        self.check_read_access(request)
-        alias = databases.selected_alias(request)
+    def find(self, request: HttpRequest, object_id: str) -> Subject | None:
+        location = super().find(request, object_id)
+        return Subject(*location) if location and queue_data.database_for_backend(location.backend) else None
+
+    def missing_message(self, key: object) -> str:
+        return "" if key == FUNCTIONS_LOG_ID else super().missing_message(key)  # "Recent actions" links to that id
+
+    def list_context(self, request: HttpRequest, alias: str) -> dict[str, Any]:
         try:
             with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
                 backends = queue_data.configured_queues(alias)
                 summaries = [limits.summarize_limits(execute, backend) for backend in backends]
-            timed_out = False
         except databases.TooSlow:
-            summaries, timed_out = [], True
-        context = {**self._list_context(request, alias, summaries), "is_slow": timed_out}
-        return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
+            return self._list_context(request, alias, []) | {"is_slow": True}
+        return self._list_context(request, alias, summaries) | {"is_slow": False}
 
     def _list_context(self, request: HttpRequest, alias: str, summaries: list[LimitsSummary]) -> dict[str, Any]:
         now, site, query = databases.now(alias), self.admin_site.name, databases.query_params(alias)
@@ -72,7 +77,6 @@ class LimitAdmin(DetailAdmin):
             "changed": (_("Changed"), lambda limit: limit.whole.change.number or limit.changed_keys),
             "breaker_open": (_("Breaker open"), lambda limit: limit.open_keys),
         }
-        site = self.admin_site.name
         rows = [limit for summary in summaries for limit in summary.limits]
         listed = MemoryList(request, self.opts, rows, text_of=lambda limit: limit.name, statuses=statuses)
         return {
@@ -95,10 +99,8 @@ class LimitAdmin(DetailAdmin):
             "entries": [*changes.history_entries(FUNCTIONS_LOG_ID, now)],
         }
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a limit, or of one of its keys if the URL has a `key` parameter."""
-        if (limit := changes.parse_limit_id(object_id)) is None:
-            return self._limit_not_found(request, object_id)
+    def detail_context(self, request: HttpRequest, limit: Subject) -> dict[str, Any] | None:
+        """Show a limit, or one of its keys if the URL has a `key` parameter."""
         requested_key, page_number = _requested_key(request, limit.name), _requested_page(request)
         try:
             with limits.time_limited_executor(limit.database, TIMEOUT_SECONDS) as execute:
@@ -113,18 +115,13 @@ class LimitAdmin(DetailAdmin):
                     tasks=MAX_TASKS_SHOWN,
                 )
         except databases.TooSlow:
-            return self.redirect_with_warning(request, _("The limit %s took too long to load.") % visible(limit.name))
+            raise Refusal(_("The limit %s took too long to load.") % visible(limit.name)) from None
         if detail is None:
-            return self._limit_not_found(request, object_id)
+            return None
         page = Paginator(range(detail.key_count), KEYS_PER_PAGE).get_page(page_number)
         if page.number != page_number and not requested_key:
-            return HttpResponseRedirect(f"?p={page.number}")
-        context = {
-            **self._detail_context(request, limit.database, detail),
-            "requested_key": requested_key,
-            "page": page,
-        }
-        return self.render_page(request, "admin/dhara/limit/page.html", {**context, **extra_context})
+            raise Refusal("", f"?p={page.number}")
+        return self._detail_context(request, limit.database, detail) | {"requested_key": requested_key, "page": page}
 
     def _detail_context(self, request: HttpRequest, alias: str, detail: LimitWithKeys) -> dict[str, Any]:
         limit, now, site = detail.limit, databases.now(alias), self.admin_site.name
@@ -181,11 +178,6 @@ class LimitAdmin(DetailAdmin):
             }
             for task in tasks
         ]
-
-    def _limit_not_found(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        if object_id == FUNCTIONS_LOG_ID:  # the admin's "Recent actions" box links to this id
-            return HttpResponseRedirect(self.changelist_url)
-        return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
 
     def _limit_url(self, backend: str, limit: str, verb: str = "change") -> str:
         return links.admin_url(self.admin_site.name, f"limit_{verb}", quote(queue_data.make_key(backend, limit)))

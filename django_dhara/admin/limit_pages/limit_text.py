@@ -93,9 +93,9 @@ def describe_pause(paused: PauseInfo, now: datetime) -> str:
     return format_html("{} <q>{}</q>", text, format_name(paused.reason)) if paused.reason else text
 
 
-def describe_outage(outage: Outage, site: str | None) -> str:
-    """Describe an open key. The error links to its task, unless `site` is None."""
-    url = links.admin_url(site, "task_change", outage.task_id) if site and outage.task_id else ""
+def describe_outage(outage: Outage, site: str) -> str:
+    """Describe an open key. The error links to its task."""
+    url = links.admin_url(site, "task_change", outage.task_id) if outage.task_id else ""
     error = links.link_or_text(url, format_name(error_name(outage.error_class)))
     probe = _("A probe is running.")
     if outage.next_probe_at:
@@ -109,10 +109,10 @@ def format_key_value(name: str, text: str) -> str:
 
 
 def backlog_context(depth: Depth, now: datetime) -> dict[str, str]:
-    return {"waiting": depth.shown, "oldest": age_html(depth.since, now) if depth.since else "–"}
+    return {"waiting": depth.shown, "oldest": age_html(depth.since, now)}
 
 
-def key_context(name: str, key: KeyState, now: datetime, site: str | None = None) -> dict[str, Any]:
+def key_context(name: str, key: KeyState, now: datetime, site: str) -> dict[str, Any]:
     capacity, change = key.room, key.change
     rule = capacity.rule._replace(give_up_after=None) if key.value else capacity.rule  # a key is not called "Breaker"
     throttle_note = (
@@ -144,7 +144,7 @@ def _format_next_token(seconds: float | None) -> str:
     return _("in %s") % format_duration(seconds) if seconds else _("now")
 
 
-def limit_context(limit: LimitState, now: datetime, site: str | None = None) -> dict[str, Any]:
+def limit_context(limit: LimitState, now: datetime, site: str) -> dict[str, Any]:
     look = ("running", "●", _("Holding tasks")) if limit.whole.waiting.number else ("completed", "✓", _("Nothing held"))
     return {
         **key_context(limit.name, limit.whole, now, site),

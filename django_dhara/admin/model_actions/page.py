@@ -19,6 +19,7 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import links
+from django_dhara.admin.objects import admin_page
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.compat import TaskResult
 from django_dhara.progress.links import make_grant, public_url, read_grant
@@ -39,12 +40,6 @@ def progress_page_url(model_admin: Any, action: str, result: TaskResult) -> str:
 
 class ProgressAdmin(ReadOnlyAdmin):
     """Adds the progress page to the task pages."""
-
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("progress/<str:signed>/", self.progress_view, "dhara_task_progress"),
-            *super().get_urls(),
-        ]
 
     def progress_view(self, request: HttpRequest, signed: str) -> HttpResponse:
         return serve(request, signed, partial(self._render_progress, signed))
@@ -70,9 +65,8 @@ class ProgressAdmin(ReadOnlyAdmin):
         label = dict(model_admin.get_action_choices(request, [])).get(request.GET.get("action", ""))
         if label is None or not model_admin.has_view_or_change_permission(request):
             return {}
-        opts = model_admin.opts
-        url = reverse(f"admin:{opts.app_label}_{opts.model_name}_changelist", current_app=self.admin_site.name)
-        return {"title": label, "back": {"url": url, "name": opts.verbose_name_plural}}
+        url = admin_page(self.admin_site, model_admin.model, "changelist")
+        return {"title": label, "back": {"url": url, "name": model_admin.opts.verbose_name_plural}}
 
     def _tasks_url(self, token: str) -> str:
         """Return the URL of the batch's flow or of the only task, or "" if the token is not valid."""

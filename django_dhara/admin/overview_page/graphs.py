@@ -107,9 +107,7 @@ def _percentile_chart(
         width=len(history.points) * charts.INTERVAL_WIDTH,
         marks=scale.marks(),
         drawn=format_html_join(
-            "",
-            "{}",
-            ((charts.draw_line(percentile, lines[percentile], scale.place),) for percentile in reversed(lines)),
+            "", "{}", zip(charts.draw_line(name, lines[name], scale.place) for name in reversed(lines))
         ),
         columns=charts.draw_tooltip_columns(_percentiles_tooltip(label, durations) for label, *durations in steps),
         # The labels have no values. Those of the last interval would seem to contradict the cards.

@@ -130,4 +130,4 @@ def _figures(overview: Overview) -> Iterable[SafeString | str]:
     )
     workers = "–" if overview.workers is None else format_number(len(overview.alive))
     rate = format_rate(history.per_minute(history.total)) if history else "–"
-    return ready, age_html(since, overview.now) if since else "–", running, dead, workers, rate
+    return ready, age_html(since, overview.now), running, dead, workers, rate

@@ -94,7 +94,7 @@ def _backlog_cells(
     is_capped = any(backlog.is_capped and backlog.ready >= DEPTH_LIMIT for backlog in backlogs)
     yield count_cell(sum(backlog.ready for backlog in backlogs), is_capped=is_capped, **ready)
     ready_since = min((backlog.ready_since for backlog in backlogs if backlog.ready_since), default=None)
-    yield Cell(age_html(ready_since, overview.now) if ready_since else "–", "dhara-figure")
+    yield Cell(age_html(ready_since, overview.now), "dhara-figure")
     if has_held:
         is_capped = any(backlog.is_held_capped for backlog in backlogs)
         yield count_cell(sum(backlog.shown_as_held for backlog in backlogs), is_capped=is_capped, **{"is": "held"})

@@ -18,10 +18,6 @@ from django_dhara.operate import tasks as operations
 class Pause(Action):
     permission = "pause_queue"
 
-    @cached_property
-    def database(self) -> str:
-        return queue_data.database_for_key(unquote(self.object_id), databases.selected_alias(self.request))
-
     @property
     def back(self) -> str:
         if "list" in self.request.POST:
@@ -34,7 +30,7 @@ class Pause(Action):
 
     @cached_property
     def row(self) -> queue_data.QueueRow:
-        if (row := queue_data.find_queue(self.database, unquote(self.object_id))[1]) is None:
+        if self.found is None or (row := queue_data.find_queue(self.found)[1]) is None:
             raise Refusal(self.model_admin.missing_message(unquote(self.object_id)), self.list_url)
         return row
 

@@ -1,19 +1,16 @@
-"""Code shared by the queue and worker pages: charts for the last hour, and admin log entries."""
+"""Code shared by the queue and worker pages: charts for the last hour."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
-from typing import Any
 
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import sparkline
 from django_dhara.admin.drawing.charts import Chart
 from django_dhara.admin.overview_page import graphs
-from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.stats import RANGES, History, Point
 from django_dhara.stats.aggregates import sum_tallies
 
@@ -31,17 +28,3 @@ def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
         return []
     total = sum_tallies(point.tally for point in points)
     return graphs.build_charts(graphs.trim_start(History(RANGES["1h"], now, list(points), {("", ""): total}, {})))
-
-
-def log_rows(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:
-    """Yield the time, user and message of an object's log entries, or nothing if they take too long to load."""
-    try:
-        entries = audit.get_log_entries(model, key)
-    except databases.TooSlow:
-        return
-    for entry in entries:
-        yield (
-            relative_time_html(entry.action_time, now),
-            format_name(entry.user.get_username()),
-            visible(entry.get_change_message()),
-        )

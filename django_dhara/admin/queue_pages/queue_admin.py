@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime
-from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property, partial
+from typing import Any, ClassVar
 from urllib.parse import quote as url_quote
 
-from django.contrib.admin.utils import quote, unquote
-from django.http import HttpRequest, HttpResponse
-from django.utils.functional import cached_property
+from django.contrib.admin.utils import quote
+from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -22,8 +20,8 @@ from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MemoryList
 from django_dhara.admin.queue_pages import changes, history, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
-from django_dhara.admin.readonly import DetailAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
+from django_dhara.admin.readonly import NamedAdmin
+from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.text import (
     NAME_LENGTH,
     age_html,
@@ -37,7 +35,8 @@ from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_s
 from django_dhara.models import Queue
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
-from django_dhara.stats import RANGES, Tally
+from django_dhara.stats import RANGES, Point
+from django_dhara.stats.aggregates import sum_tallies
 from django_dhara.stats.collected import format_total
 from django_dhara.stats.current import count_not_due
 from django_dhara.stats.overview_data import load_section
@@ -49,43 +48,37 @@ MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 _READY = {"is": "ready"}
 
 
-class QueueAdmin(DetailAdmin):
+class QueueAdmin(NamedAdmin):
     """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
 
-    names = PAGES[Queue].names
+    change_list_template = "admin/dhara/queue/list.html"
+    change_form_template = "admin/dhara/queue/page.html"
     routed_actions: ClassVar = {"pause": changes.Pause, "resume": changes.Resume}
     missing = gettext_lazy("Queue %s does not exist.")
 
-    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list of queues. POST requests are not allowed."""
-        self.check_read_access(request)
-        alias = databases.selected_alias(request)
+    def list_context(self, request: HttpRequest, alias: str) -> dict[str, Any]:
         queues = queue_data.load_queues(alias)
         statuses = {
-            "trouble": (_("Needs attention"), lambda row: row.is_unserved or row.is_behind(queues.now)),
+            "trouble": (_("Needs attention"), lambda row: row.needs_attention(queues.now)),
             "paused": (_("Paused"), lambda row: row.paused_at),
         }
         listed = MemoryList(request, self.opts, queues.rows, text_of=lambda row: row.queue, statuses=statuses)
-        context = {
+        return {
             "title": _("Queues"),
             "cl": listed,
             "now": queues.now,
             "backlog": queues,
             "rows": [self._format_queue(request, queues, row) for row in listed.result_list],
-            "paused": [self._format_queue(request, queues, row) for row in queues.paused],
-            "unserved": [self._format_queue(request, queues, row) for row in queues.unserved],
+            "paused": [self._format_queue(request, queues, row) for row in queues.rows if row.paused_at],
+            "unserved": [self._format_queue(request, queues, row) for row in queues.rows if row.is_unserved],
             "has_backends": len({row.backend for row in queues.rows}) > 1,
-            **(extra_context or {}),
         }
-        return self.render_page(request, "admin/dhara/queue/list.html", context)
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a queue."""
-        key = unquote(object_id)
-        queues, row = queue_data.find_queue(queue_data.database_for_key(key, databases.selected_alias(request)), key)
+    def detail_context(self, request: HttpRequest, location: queue_data.Location) -> dict[str, Any] | None:
+        queues, row = queue_data.find_queue(location)
         if row is None:
-            return self.redirect_with_warning(request, self.missing_message(key))
-        context = {
+            return None
+        return {
             "title": visible(row.queue),
             "database": queues.database,
             "queue": self._format_queue(request, queues, row),
@@ -93,23 +86,16 @@ class QueueAdmin(DetailAdmin):
             "hatch": HATCH,
             "functions": self._function_rows(queues, row),
             "is_slow": queues.slow,
-            "entries": [*history.log_rows(Queue, row.key, queues.now)],
-            **extra_context,
+            "entries": audit.log_rows(Queue, row.key, queues.now),
         }
-        return self.render_page(request, "admin/dhara/queue/page.html", context)
 
     def _format_queue(self, request: HttpRequest, queues: QueueData, row: QueueRow) -> FormattedQueue:
-        tasks_url = links.admin_url(self.admin_site.name, "task_changelist")
+        # The URLs need the database only if it cannot be looked up from the queue's backend.
+        query = {} if queue_data.database_for_backend(row.backend) else {databases.PARAMETER: queues.database}
+        address = links.with_query(self.object_url(quote(row.key)), query)
+        button = links.with_query(self.object_url(quote(row.key), "resume" if row.paused_at else "pause"), query)
         return FormattedQueue(
-            row,
-            queues.now,
-            site=self.admin_site.name,
-            address=self._queue_url(queues, row),
-            button=self._queue_url(queues, row, "resume" if row.paused_at else "pause")
-            if self.offers(request, "pause")
-            else "",
-            tasks=tasks_url,
-            database=queues.database,
+            row, queues, self.admin_site.name, address, button if self.offers(request, "pause") else ""
         )
 
     def _function_rows(self, queues: QueueData, row: QueueRow) -> list[dict[str, Any]]:
@@ -128,26 +114,15 @@ class QueueAdmin(DetailAdmin):
             for function, tally in sorted(totals.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
         ]
 
-    def _queue_url(self, queues: QueueData, row: QueueRow, view: str = "change") -> str:
-        """Return the URL of a queue's page or button. Add the database alias if the queue's backend is not in TASKS.
-
-        For all other queues, the database can be looked up from the backend.
-        """
-        query = {} if queue_data.database_for_backend(row.backend) else {databases.PARAMETER: queues.database}
-        return links.with_query(self.object_url(quote(row.key), view), query)
-
 
 class FormattedQueue:
     """A queue, formatted for the templates."""
 
-    def __init__(
-        self, row: QueueRow, now: datetime, *, site: str, address: str, button: str, tasks: str, database: str
-    ) -> None:
-        self.row, self.now, self.address, self.button = row, now, address, button
-        self._query = {"queue": row.queue, **databases.query_params(database)}
-        self._query |= links.backend_params(database, row.backend)
-        self.verb = "resume" if row.paused_at else "pause"
-        self._site, self._tasks_url = site, tasks
+    def __init__(self, row: QueueRow, queues: QueueData, site: str, address: str, button: str) -> None:
+        self.row, self.now, self.address, self.button = row, queues.now, address, button
+        self._query = {"queue": row.queue, **databases.query_params(queues.database)}
+        self._query |= links.backend_params(queues.database, row.backend)
+        self._site, self._tasks_url = site, links.admin_url(site, "task_changelist")
 
     @property
     def id(self) -> str:
@@ -181,7 +156,7 @@ class FormattedQueue:
     @property
     def row_css_class(self) -> str:
         """The CSS class that highlights the row if the queue has no worker or is falling behind."""
-        return "dhara-troubled" if self.row.is_unserved or self.row.is_behind(self.now) else ""
+        return "dhara-troubled" if self.row.needs_attention(self.now) else ""
 
     @property
     def pause_summary(self) -> SafeString | str:
@@ -230,7 +205,7 @@ class FormattedQueue:
     def ready(self) -> SafeString | str:
         suspects = self.row.held.suspects
         filters = {**_READY, "q": "-is:suspect"} if suspects else _READY
-        text = self._count_link(self.row.ready, is_capped=self._is_capped, **filters)
+        text = self._count_link(self.row.waiting.ready, is_capped=self.row.waiting.is_capped, **filters)
         if not suspects:
             return text
         title = _("These tasks were running when their worker died. They will be retried in isolation.")
@@ -239,17 +214,17 @@ class FormattedQueue:
     @property
     def not_due(self) -> list[tuple[str, SafeString | str]]:
         """The label and number of the scheduled tasks, and of whatever else is waiting for its time."""
-        collected = format_total([self.row.waiting.collected] if self.row.waiting else [])
+        collected = format_total([self.row.waiting.collected])
         counts = [
             (state_label(state), self._count_link(count, is_capped=is_capped, state=state))
-            for state, (count, is_capped) in count_not_due([self.row.waiting] if self.row.waiting else []).items()
+            for state, (count, is_capped) in count_not_due([self.row.waiting]).items()
             if count or state == Pending.SCHEDULED
         ]
         return [*counts, (_("Collected values"), collected)] if collected else counts
 
     @property
     def held(self) -> SafeString | str:
-        backlog = self.row.waiting or stats.QueueBacklog("", "")
+        backlog = self.row.waiting
         return self._count_link(backlog.shown_as_held, is_capped=backlog.is_held_capped, **{"is": "held"})
 
     @property
@@ -260,10 +235,6 @@ class FormattedQueue:
     def dead(self) -> SafeString | str:
         """A link to the queue's dead tasks. The link has no count, because counting would scan every dead task."""
         return self._task_list_link(_("Dead tasks"), state=State.DEAD)
-
-    @property
-    def _is_capped(self) -> bool:
-        return bool(self.row.waiting and self.row.waiting.is_capped)
 
     def _count_link(self, count: int, *, is_capped: bool = False, **filters: str) -> SafeString | str:
         text = f"{format_number(count)}+" if is_capped and count else format_number(count)
@@ -276,15 +247,15 @@ class FormattedQueue:
     @property
     def oldest(self) -> SafeString | str:
         """How long the queue's oldest ready task has been waiting."""
-        return age_html(self.row.ready_since, self.now) if self.row.ready_since else "–"
+        return age_html(self.row.waiting.ready_since, self.now)
 
     @cached_property
-    def recent(self) -> PeriodStats:
-        return PeriodStats(*self.row.recent_totals(RECENT_POINTS))
+    def recent(self) -> dict[str, str]:
+        return _format_period(self.row.points[-RECENT_POINTS:])
 
     @cached_property
-    def hour(self) -> PeriodStats:
-        return PeriodStats(*self.row.recent_totals())
+    def hour(self) -> dict[str, str]:
+        return _format_period(self.row.points)
 
     @property
     def sparkline(self) -> SafeString:
@@ -297,32 +268,16 @@ def _format_percentiles(
     return " / ".join(format_short_time(percentile(share)).replace(" ", NO_BREAK) for share in shares)
 
 
-class PeriodStats(NamedTuple):
-    """A queue's statistics for a period of time, formatted for display."""
-
-    tally: Tally
-    seconds: float
-
-    @property
-    def rate(self) -> str:
-        """The number of runs per minute."""
-        return format_rate(self.tally.runs / max(self.seconds, 1) * 60)
-
-    @property
-    def latency(self) -> str:
-        return format_short_time(self.tally.latency(0.95))
-
-    @property
-    def latencies(self) -> str:
-        return _format_percentiles(self.tally.latency)
-
-    @property
-    def times(self) -> str:
-        return _format_percentiles(self.tally.run_time)
-
-    @property
-    def failed(self) -> str:
-        return format_number(self.tally.failed)
+def _format_period(points: Sequence[Point]) -> dict[str, str]:
+    """Format a queue's statistics for the time that these points cover."""
+    tally, seconds = sum_tallies(point.tally for point in points), sum(point.seconds for point in points)
+    return {
+        "rate": format_rate(tally.runs / max(seconds, 1) * 60),
+        "latency": format_short_time(tally.latency(0.95)),
+        "latencies": _format_percentiles(tally.latency),
+        "times": _format_percentiles(tally.run_time),
+        "failed": format_number(tally.failed),
+    }
 
 
 replace_stand_in(Queue, QueueAdmin)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
 from django.conf import settings
@@ -19,8 +19,7 @@ from django_dhara.database import tuning
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import ActiveCounts
-from django_dhara.stats import RANGES, Point, QueueBacklog, Tally, WorkerInfo
-from django_dhara.stats.aggregates import sum_tallies
+from django_dhara.stats import RANGES, Point, QueueBacklog, WorkerInfo
 from django_dhara.stats.overview_data import load_section
 from django_dhara.stats.rules import BEHIND_SECONDS
 from django_dhara.tasks.backends import configured_databases
@@ -43,14 +42,23 @@ def make_key(backend: str, queue: str) -> str:
     return f"{quote(backend, safe='')}:{queue}"
 
 
-def parse_key(key: str) -> Name | None:
-    """Split a key into backend and queue.
+class Location(NamedTuple):
+    """A queue, a topic or a limit, and the database in which to look for it."""
+
+    database: str
+    backend: str
+    name: str
+
+
+def locate(key: str, default: str) -> Location | None:
+    """Split a key. The database is that of its backend, or `default` if that backend is not in TASKS.
 
     Return None if the key is malformed or contains a NUL character, which PostgreSQL rejects.
     """
-    backend, colon, queue = key.partition(":")
+    backend, _colon, name = key.partition(":")
     backend = unquote(backend)
-    return (backend, queue) if colon and backend and queue and "\0" not in backend + queue else None
+    is_valid = backend and name and "\0" not in backend + name
+    return Location(database_for_backend(backend) or default, backend, name) if is_valid else None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -59,7 +67,7 @@ class QueueRow:
 
     backend: str
     queue: str
-    waiting: QueueBacklog | None = None
+    waiting: QueueBacklog
     held: ActiveCounts = NO_ACTIVE_TASKS
     paused_at: datetime | None = None
     #: The user who paused the queue, if it was paused in the admin.
@@ -76,32 +84,18 @@ class QueueRow:
         return make_key(self.backend, self.queue)
 
     @property
-    def ready(self) -> int:
-        return self.waiting.ready if self.waiting else 0
-
-    @property
-    def ready_since(self) -> datetime | None:
-        return self.waiting.ready_since if self.waiting else None
-
-    @property
     def is_unserved(self) -> bool:
         """Whether the queue has tasks that are ready or held by a limit, but no live worker to run them."""
-        has_limited_tasks = self.waiting and self.waiting.in_line
-        has_work = bool(self.ready or self.held.suspects or has_limited_tasks)
+        has_work = bool(self.waiting.ready or self.held.suspects or self.waiting.in_line)
         return has_work and self.is_known and not self.servers and not self.paused_at
+
+    def needs_attention(self, now: datetime) -> bool:
+        return self.is_unserved or self.is_behind(now)
 
     def is_behind(self, now: datetime) -> bool:
         """Whether a ready task has been waiting for too long, even though the queue has workers."""
-        ready_since = self.ready_since if self.servers and not self.paused_at else None
+        ready_since = self.waiting.ready_since if self.servers and not self.paused_at else None
         return ready_since is not None and (now - ready_since).total_seconds() >= BEHIND_SECONDS
-
-    def recent_totals(self, steps: int = 0) -> tuple[Tally, float]:
-        """Return the sum of the most recent data points, and the number of seconds that they cover.
-
-        `steps` is the number of data points to include. By default, all of them are included.
-        """
-        points = self.points[-steps:]
-        return sum_tallies(point.tally for point in points), sum(point.seconds for point in points)
 
 
 @dataclass(slots=True)
@@ -115,37 +109,23 @@ class QueueData:
     slow: list[str] = field(default_factory=list)
 
     @property
-    def paused(self) -> list[QueueRow]:
-        return [row for row in self.rows if row.paused_at]
-
-    @property
-    def unserved(self) -> list[QueueRow]:
-        return [row for row in self.rows if row.is_unserved]
-
-    @property
     def has_held(self) -> bool:
-        return any(row.waiting and row.waiting.shown_as_held for row in self.rows)
-
-    def find(self, name: Name) -> QueueRow | None:
-        return next((row for row in self.rows if (row.backend, row.queue) == name), None)
+        return any(row.waiting.shown_as_held for row in self.rows)
 
 
 def configured_queues(database: str) -> dict[str, Iterable[str]]:
     """Map the alias of each backend that uses this database to that backend's QUEUES setting."""
-    return {alias: queues for alias, db_alias, queues in _configured_backends() if db_alias == database}
+    names: dict[str, Iterable[str]] = {}
+    for backend in (backend for backend, alias in configured_databases() if alias == database):
+        queues: Any = settings.TASKS[backend].get("QUEUES", ["default"])
+        with suppress(TypeError):  # skip a misconfigured backend; a system check reports the error
+            names[backend] = [] if isinstance(queues, str) else [queue for queue in queues if isinstance(queue, str)]
+    return names
 
 
 def database_for_backend(backend: str) -> str | None:
     """Return the database alias of a backend, or None if the backend is not in TASKS."""
-    return next((db_alias for alias, db_alias, _ in _configured_backends() if alias == backend), None)
-
-
-def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
-    for alias, database in configured_databases():
-        queues: Any = settings.TASKS[alias].get("QUEUES", ["default"])
-        with suppress(TypeError):  # skip a misconfigured backend; a system check reports the error
-            names = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
-            yield alias, database, names
+    return dict(configured_databases()).get(backend)
 
 
 def load_queues(database: str, history_of: str | None = None, *, with_history: bool = True) -> QueueData:
@@ -176,7 +156,7 @@ def load_queues(database: str, history_of: str | None = None, *, with_history: b
             QueueRow(
                 backend=backend,
                 queue=queue,
-                waiting=backlogs.get((backend, queue)),
+                waiting=backlogs.get((backend, queue)) or QueueBacklog(backend, queue),
                 held=active_counts.get((backend, queue), NO_ACTIVE_TASKS),
                 paused_at=pause_times.get((backend, queue)),
                 paused_by=authors.get(make_key(backend, queue), ""),
@@ -204,13 +184,7 @@ def _load_pause_times(database: str) -> dict[Name, datetime | None]:
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}
 
 
-def database_for_key(key: str, default: str) -> str:
-    """Return the database of a key's backend, or `default` if that backend is not in TASKS."""
-    key_parts = parse_key(key)
-    return (database_for_backend(key_parts[0]) if key_parts else None) or default
-
-
-def find_queue(alias: str, key: str) -> tuple[QueueData, QueueRow | None]:
-    key_parts = parse_key(key)
-    queues = load_queues(alias, key_parts and key_parts[1])
-    return queues, queues.find(key_parts) if key_parts else None
+def find_queue(location: Location) -> tuple[QueueData, QueueRow | None]:
+    alias, backend, name = location
+    queues = load_queues(alias, name)
+    return queues, next((row for row in queues.rows if (row.backend, row.queue) == (backend, name)), None)

@@ -19,10 +19,9 @@ from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.starts import may_start
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin import audit, databases
-from django_dhara.admin.actions.action import Refusal, Result
+from django_dhara.admin.actions.action import Refusal, Result, list_errors
 from django_dhara.admin.actions.submissions import any_database
 from django_dhara.admin.calls import ShownCall, show_handlers
-from django_dhara.admin.forms import list_errors
 from django_dhara.admin.queue_pages.queue_data import database_for_backend
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm

@@ -36,9 +36,6 @@ class ScheduleAction(RowAction):
         selected = databases.selected_alias(self.request)
         return (schedule_data.parse_key(unquote(self.object_id), selected) or (selected,))[0]
 
-    def find(self) -> Any:
-        return schedule_data.find(unquote(self.object_id), self.database)
-
     @cached_property
     def rows(self) -> list[Any]:
         rows = super().rows

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property, partial
 from typing import Any
 
-from django.contrib.admin.utils import unquote
+from django.core.exceptions import ValidationError
 from django.db import IntegrityError, transaction
 from django.db.models import F
 from django.db.models.functions import Now
@@ -16,9 +16,8 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import starts
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.admin import audit, databases
-from django_dhara.admin.actions.action import Action, Result
+from django_dhara.admin.actions.action import Action, Result, list_errors
 from django_dhara.admin.actions.submissions import any_database
-from django_dhara.admin.forms import list_errors
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm, duplicate_name_message
 from django_dhara.admin.text import visible
@@ -27,18 +26,6 @@ from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule
 from django_dhara.schedules.define import define
 from django_dhara.tasks import registry
-
-
-class Conflict(Exception):
-    """Raised when a schedule cannot be saved, because it was changed by someone else or the name is already taken.
-
-    Args:
-        field: the form field that the message belongs to, or None for the whole form.
-    """
-
-    def __init__(self, field: str | None, message: str) -> None:
-        super().__init__(message)
-        self.field, self.message = field, message
 
 
 def may_edit(model_admin: Any, request: HttpRequest, row: Any) -> bool:
@@ -55,14 +42,19 @@ def may_edit(model_admin: Any, request: HttpRequest, row: Any) -> bool:
 
 class AddSchedule(Action):
     template, has_page, label = "admin/dhara/schedule/form.html", True, gettext_lazy("Add a schedule")
-    row: Any = None
 
     def is_allowed(self) -> bool:
         return bool(self.model_admin.has_add_permission(self.request))
 
+    @property
+    def row(self) -> Any:
+        """The schedule that is being edited, if any."""
+        return self.target if self.object_id else None
+
     @cached_property
     def database(self) -> str:
-        return any_database([databases.selected_alias(self.request), *databases.database_aliases()])
+        alias = super().database
+        return alias if self.object_id else any_database([alias, *databases.database_aliases()])
 
     @property
     def back(self) -> str:
@@ -93,8 +85,8 @@ class AddSchedule(Action):
     def perform(self) -> Result | None:
         try:
             schedule = save(self.form)
-        except Conflict as conflict:
-            self.form.add_error(conflict.field, conflict.message)
+        except ValidationError as error:
+            self.form.add_error(None, error)
             return None
         key = schedule_data.make_key(self.form.backend.settings.database, schedule.pk)
         if self.row and schedule.revision == self.row.revision:
@@ -115,26 +107,12 @@ class EditSchedule(AddSchedule):
             model_admin.has_view_permission(request) and (not self.found or may_edit(model_admin, request, self.found))
         )
 
-    @cached_property
-    def found(self) -> Any:
-        return schedule_data.find(unquote(self.object_id), databases.selected_alias(self.request))
-
-    @property
-    def row(self) -> Any:
-        if (row := self.found) is None:
-            raise self.missing()
-        return row
-
-    @cached_property
-    def database(self) -> str:
-        return str(self.found.database if self.found else databases.selected_alias(self.request))
-
 
 def save(form: ScheduleForm) -> Schedule:
     """Save a valid form.
 
     Raises:
-        Conflict: the schedule has changed since the form was opened, or its name is taken.
+        ValidationError: the schedule has changed since the form was opened, or its name is taken.
     """
     backend, definition = form.backend, form.definition
     if definition is None:
@@ -144,14 +122,14 @@ def save(form: ScheduleForm) -> Schedule:
         if form.row:
             _rename(form, definition.name, database)
         elif Schedule.objects.using(database).filter(backend=backend.alias, name=definition.name).exists():
-            raise Conflict("name", duplicate_name_message())
+            raise ValidationError({"name": duplicate_name_message()})
         try:
             define(sql.on(database), backend.alias, [definition])
         except ScheduleError as error:
-            raise Conflict("name", str(error)) from None
+            raise ValidationError({"name": str(error)}) from None
         schedule = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and schedule.revision > 1:
-            raise Conflict("name", duplicate_name_message())  # another request created it in the meantime
+            raise ValidationError({"name": duplicate_name_message()})  # another request created it in the meantime
     return schedule
 
 
@@ -173,10 +151,10 @@ def _rename(form: ScheduleForm, name: str, database: str) -> None:
             "Someone else changed this schedule while you were editing it, so your changes were not saved. "
             "Please reopen the schedule and try again."
         )
-        raise Conflict(None, message)
+        raise ValidationError(message)
     if row.name != name:
         try:
             with transaction.atomic(using=database):
                 rows.update(name=name, revision=F("revision") + 1, changed_at=Now())
         except IntegrityError:
-            raise Conflict("name", duplicate_name_message()) from None
+            raise ValidationError({"name": duplicate_name_message()}) from None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
-from datetime import timedelta
+from contextlib import suppress
 from typing import Any
 
 from django.core.paginator import Page
@@ -11,8 +12,8 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin import links
-from django_dhara.admin.queue_pages import history
+from django_dhara.access import redaction
+from django_dhara.admin import audit, links
 from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.text import (
     colored_label,
@@ -23,9 +24,11 @@ from django_dhara.admin.text import (
     state_badge,
     visible,
 )
+from django_dhara.database.times import to_utc
+from django_dhara.encoding.payload import without_types
 from django_dhara.humanize import format_duration, format_short_time
 from django_dhara.models import Schedule, Slot
-from django_dhara.schedules.define import CONTEXT, decode_task_options
+from django_dhara.schedules.define import CONTEXT, decode_task_options, load_recurrence
 
 #: The maximum displayed length of the arguments, in characters.
 MAX_ARGUMENTS_LENGTH = 20_000
@@ -39,7 +42,9 @@ def task_badge(site: str, task: Any) -> SafeString | str:
 
 def page_context(row: Any, slots: Page[Slot], site: str) -> dict[str, Any]:
     """Return the template context. `site` is the admin site's name."""
-    recurrence, arguments = schedule_text.stored_recurrence(row), schedule_data.arguments(row)
+    recurrence = schedule_text.stored_recurrence(row)
+    arguments = redaction.redact_arguments(row.function, json.dumps(without_types(row.payload), ensure_ascii=False))
+    tasks = schedule_data.fetch_tasks_by_id(row.database, [slot.task_id for slot in slots])
     return {
         "title": visible(row.name),
         "database": row.database,
@@ -52,8 +57,8 @@ def page_context(row: Any, slots: Page[Slot], site: str) -> dict[str, Any]:
         "arguments_shown": indent_json(arguments.text, MAX_ARGUMENTS_LENGTH),
         "runs": recurrence and ([] if row.lacks_row or row.paused_at else schedule_text.preview(recurrence, row.now)),
         "slots": slots,
-        "slot_rows": [_format_slot(row, outcome, site) for outcome in schedule_data.slot_outcomes(row, slots)],
-        "entries": [*history.log_rows(Schedule, row.key, row.now)],
+        "slot_rows": [_format_slot(row, slot, tasks.get(slot.task_id), site) for slot in slots],
+        "entries": audit.log_rows(Schedule, row.key, row.now),
     }
 
 
@@ -120,23 +125,27 @@ def format_last_run(row: Any, site: str) -> SafeString | str:
     return format_html("{} {}", task_badge(site, row.last_task), relative_time_html(row.last_task.enqueued_at, row.now))
 
 
-def _format_slot(row: Any, outcome: schedule_data.SlotOutcome, site: str) -> dict[str, Any]:
+def _format_slot(row: Any, slot: Slot, task: Any, site: str) -> dict[str, Any]:
     """Format a past run of the schedule (a `Slot` row) for the template."""
-    kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(outcome.row.outcome), ("canceled", "–"))
-    label, no_task = outcome.row.get_outcome_display(), _("deleted") if outcome.row.task_id else "–"
-    if outcome.row.is_missed:
+    kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(slot.outcome), ("canceled", "–"))
+    label, no_task = slot.get_outcome_display(), _("deleted") if slot.task_id else "–"
+    if slot.is_missed:
         kind, icon, label, no_task = "pending", "▲", _("Missed: no worker started it in time"), "–"
     return {
-        "when": relative_time_html(outcome.row.slot, row.now),
-        "exact": exact_time(outcome.row.slot),
+        "when": relative_time_html(slot.slot, row.now),
+        "exact": exact_time(slot.slot),
         "outcome": colored_label(kind, icon, label),
-        "task": task_badge(site, outcome.task) if outcome.task else no_task,
-        "late": _format_lateness(outcome.late),
+        "task": task_badge(site, task) if task else no_task,
+        "late": _format_lateness(row, slot),
     }
 
 
-def _format_lateness(delay: timedelta | None) -> str:
-    if delay is None:
+def _format_lateness(row: Any, slot: Slot) -> str:
+    """Return how late the slot's task was enqueued. Jitter does not count as being late."""
+    if slot.outcome == Slot.Outcome.BY_HAND or slot.is_missed:
         return "–"
-    seconds = delay.total_seconds()
+    delay = slot.at - slot.slot
+    with suppress(ValueError):
+        delay -= load_recurrence(row).delay(row.name, to_utc(slot.slot))
+    seconds = max(delay.total_seconds(), 0)
     return format_short_time(seconds) if seconds < 60 else format_duration(seconds)

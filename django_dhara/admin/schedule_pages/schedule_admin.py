@@ -5,28 +5,25 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from django.contrib import admin
-from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import quote, unquote
-from django.db.models import Q, QuerySet
-from django.db.models.functions import Now
+from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.access import starts
 from django_dhara.admin import databases, links
-from django_dhara.admin.lists import BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
+from django_dhara.admin.lists import CappedPaginator, DatabaseFilter, Filter, column
 from django_dhara.admin.readonly import DetailAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
+from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.schedule_pages.changes import BUTTONS
 from django_dhara.admin.schedule_pages.editing import AddSchedule, EditSchedule, may_edit
 from django_dhara.admin.schedule_pages.profile import format_last_run, page_context
 from django_dhara.admin.schedule_pages.schedule_text import format_times, joined_badges
-from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html
-from django_dhara.models import Schedule
+from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html, with_note
+from django_dhara.models import Schedule, Slot
 
 #: The number of past runs (slots) on each page of a schedule's history.
 SLOTS_PER_PAGE = 25
@@ -35,50 +32,22 @@ SLOTS_PER_PAGE = 25
 class StatusFilter(Filter):
     title = gettext_lazy("status")
     parameter_name = "status"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        return [("trouble", _("Needs attention")), ("active", _("Active")), ("paused", _("Paused"))]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        match self.value():
-            case None:
-                return queryset
-            case "trouble":
-                return queryset.filter(schedule_data.needs_attention_filter(queryset.db))
-            case "active":
-                return queryset.filter(paused_at=None, next_slot__isnull=False)
-            case "paused":
-                return queryset.filter(paused_at__isnull=False)
-        raise IncorrectLookupParameters("status")
+    options: ClassVar = {
+        "trouble": (gettext_lazy("Needs attention"), schedule_data.needs_attention_filter),
+        "active": (gettext_lazy("Active"), Q(paused_at=None, next_slot__isnull=False)),
+        "paused": (gettext_lazy("Paused"), Q(paused_at__isnull=False)),
+    }
 
 
 class SourceFilter(Filter):
     title = gettext_lazy("source")
     parameter_name = "source"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        return Schedule.Source.choices
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        if self.value() not in (None, *Schedule.Source.values):
-            raise IncorrectLookupParameters("source")
-        return queryset.filter(Q(source=self.value()) if self.value() else Q())
-
-
-class ScheduleChangeList(BoundedChangeList):
-    """The schedule list. It loads the most recent task of every schedule in a single query."""
-
-    def get_results(self, request: HttpRequest) -> None:
-        super().get_results(request)
-        self.result_list = list(self.result_list)
-        schedule_data.attach_details(databases.selected_alias(request), self.result_list)
+    options: ClassVar = {source: (label, Q(source=source)) for source, label in Schedule.Source.choices}
 
 
 class ScheduleAdmin(DetailAdmin):
-    names = PAGES[Schedule].names
-    escaped_fields = ("name",)
+    change_form_template = "admin/dhara/schedule/page.html"
     list_display = ("name_", "times_", "next_", "last_")
-    changelist_class = ScheduleChangeList
     list_filter = (DatabaseFilter, StatusFilter, SourceFilter)
     search_fields = ("name", "function")
     search_help_text = gettext_lazy("Search by name or function.")
@@ -89,9 +58,8 @@ class ScheduleAdmin(DetailAdmin):
 
     # The list page
 
-    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
-        return rows
+    def attach_details(self, request: HttpRequest, rows: list[Any]) -> None:
+        schedule_data.attach_details(databases.selected_alias(request), rows)
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
@@ -100,17 +68,13 @@ class ScheduleAdmin(DetailAdmin):
         function = format_name(row.function) if row.function != row.name else ""
         return format_html('{} <span class="dhara-quiet">{}</span> {}', link, function, joined_badges(row))
 
-    @admin.display(description=gettext_lazy("times"))
-    def times_(self, row: Any) -> SafeString:
-        return format_times(row)
+    times_ = column(gettext_lazy("times"), format_times)
 
     @admin.display(description=gettext_lazy("next run"))
     def next_(self, row: Any) -> SafeString | str:
         if row.paused_at or row.lacks_row or row.due_at is None:
             return "–"
-        return format_html(
-            '{} <span class="dhara-quiet">{}</span>', relative_time_html(row.due_at, row.now), exact_time(row.due_at)
-        )
+        return with_note(relative_time_html(row.due_at, row.now), exact_time(row.due_at))
 
     @admin.display(description=gettext_lazy("last run"))
     def last_(self, row: Any) -> SafeString | str:
@@ -128,13 +92,13 @@ class ScheduleAdmin(DetailAdmin):
         """Return the URL of the view named by `verb` for the schedule with this key."""
         return self.object_url(quote(key), verb)
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a schedule."""
-        row = schedule_data.find(unquote(object_id), databases.selected_alias(request))
-        if row is None:
-            return self.redirect_with_warning(request, self.missing_message(unquote(object_id)))
-        slots = CappedPaginator(schedule_data.history(row), SLOTS_PER_PAGE).get_page(request.GET.get("p"))
-        context = {
+    def find(self, request: HttpRequest, object_id: str) -> Any:
+        return schedule_data.find(unquote(object_id), databases.selected_alias(request))
+
+    def detail_context(self, request: HttpRequest, row: Any) -> dict[str, Any]:
+        history = Slot.objects.using(row.database).filter(schedule_id=row.pk).order_by("-slot")
+        slots = CappedPaginator(history, SLOTS_PER_PAGE).get_page(request.GET.get("p"))
+        return {
             **page_context(row, slots, self.admin_site.name),
             "buttons": [
                 (action.label, self.schedule_url(row.key, key), action.look)
@@ -143,7 +107,6 @@ class ScheduleAdmin(DetailAdmin):
             ],
             "edit": self.schedule_url(row.key, "edit") if may_edit(self, request, row) else "",
         }
-        return self.render_page(request, "admin/dhara/schedule/page.html", {**context, **extra_context})
 
 
 replace_stand_in(Schedule, ScheduleAdmin)

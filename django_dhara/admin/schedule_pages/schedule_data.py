@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db.models import DateTimeField, Exists, OuterRef, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 from django.db.models.lookups import LessThan
 
-from django_dhara.access import redaction
 from django_dhara.admin.run_pages.functions import offered_tasks
 from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
 from django_dhara.admin.text import badge_state
 from django_dhara.database import sql
-from django_dhara.database.times import to_utc
-from django_dhara.encoding.payload import without_types
-from django_dhara.models import Schedule, Slot, Task
-from django_dhara.schedules.define import load_recurrence
+from django_dhara.models import Schedule, Task
 from django_dhara.schedules.tick import LACKS_ROW
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
@@ -101,40 +94,6 @@ def needs_attention_filter(alias: str) -> Q:
         | Q(skipped__gte=SKIPPED_SLOTS_THRESHOLD)
         | Q(function__in=_missing_functions(functions))
     )
-
-
-def arguments(row: Any) -> redaction.DisplayedArguments:
-    """Return the schedule's arguments as redacted JSON text."""
-    return redaction.redact_arguments(row.function, json.dumps(without_types(row.payload), ensure_ascii=False))
-
-
-class SlotOutcome(NamedTuple):
-    """A past run of a schedule (a `Slot` row), with the task that was enqueued for it and how late that happened."""
-
-    row: Slot
-    task: Task | None
-    late: timedelta | None
-
-
-def history(schedule: Any) -> Any:
-    """Return the schedule's past runs (`Slot` rows), newest first."""
-    return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
-
-
-def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
-    """Return each past run with its task and how late the task was enqueued. Jitter does not count as being late."""
-    rows = list(slots)
-    tasks = fetch_tasks_by_id(schedule.database, [row.task_id for row in rows])
-    return [SlotOutcome(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
-
-
-def _lateness(schedule: Any, row: Slot) -> timedelta | None:
-    if row.outcome == Slot.Outcome.BY_HAND or row.is_missed:
-        return None
-    delay = row.at - row.slot
-    with suppress(ValueError):
-        delay -= load_recurrence(schedule).delay(schedule.name, to_utc(row.slot))
-    return max(delay, timedelta())
 
 
 def schedulable_functions(only: str = "") -> list[str]:

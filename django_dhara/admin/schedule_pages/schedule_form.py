@@ -19,11 +19,9 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import starts
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.stored_call import StoredCall
 from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
-from django_dhara.admin.run_pages.functions import find_backend
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
@@ -36,6 +34,7 @@ from django_dhara.models import Schedule
 from django_dhara.schedules import contexts
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.tasks import Call, registry
+from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.recurrence import MAX_INTERVAL, MIN_INTERVAL, MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import is_sharded
@@ -170,14 +169,7 @@ class ScheduleForm(TaskOptionsForm):
     class Media:
         js = (Script("dhara/schedule.js", defer=True),)
 
-    def __init__(
-        self,
-        data: Any = None,
-        *,
-        row: Any = None,
-        may_start: Callable[[Any], bool] = lambda task: starts.may_start(None, task),
-        chooser: Chooser | None = None,
-    ) -> None:
+    def __init__(self, data: Any, *, row: Any, may_start: Callable[[Any], bool], chooser: Chooser) -> None:
         self.row, self._may_start, self._chooser = row, may_start, chooser
         #: If the input is valid, `clean()` sets `when` (the recurrence) and `definition` (the complete schedule).
         self.when: Recurrence | None = None
@@ -239,10 +231,7 @@ class ScheduleForm(TaskOptionsForm):
     @property
     def backend(self) -> DharaBackend:
         """The backend of the chosen function."""
-        backend = find_backend(self.task.backend)
-        if backend is None:
-            raise ValueError("the chosen function does not belong to a Dhara backend")
-        return backend
+        return get_dhara_backend(self.task.backend)
 
     def is_valid(self) -> bool:
         return super().is_valid() and self.definition is not None

@@ -10,12 +10,12 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import search
 from django_dhara.admin.task_list import filters, operations
 from django_dhara.admin.text import visible
 from django_dhara.encoding.user_text import either
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.operate import tasks
+from django_dhara.search.times import parse_duration_seconds
 
 #: The maximum length of the reason that a user can enter for an action.
 MAX_REASON_LENGTH = 300
@@ -85,7 +85,7 @@ class ChangeForm(forms.Form):
         if self._name == "spread" and text.isdecimal() and text.strip("0"):  # the user may mean minutes
             raise either(text, f"{text[:60]}s", f"{text[:60]}m")
         try:
-            return search.parse_duration_seconds(text) if self._name == "seconds" else text
+            return parse_duration_seconds(text) if self._name == "seconds" else text
         except ValueError:
             raise ValueError(str(_DURATION_ERROR)) from None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property, partial
+from functools import partial
 from http import HTTPStatus
 from typing import Any, ClassVar
 
@@ -10,9 +10,7 @@ from django.contrib import admin
 from django.contrib.admin.models import ADDITION
 from django.contrib.auth import get_user_model
 from django.core.exceptions import ValidationError
-from django.db.models import QuerySet
-from django.db.models.functions import Now
-from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
+from django.http import Http404, HttpRequest, JsonResponse
 from django.template.loader import render_to_string
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -22,9 +20,9 @@ from django.utils.translation import gettext_lazy, override
 from django_dhara import search
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.actions.action import Action, Result
-from django_dhara.admin.lists import DatabaseFilter
+from django_dhara.admin.lists import DatabaseFilter, column
 from django_dhara.admin.readonly import DetailAdmin, ReadOnlyAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
+from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.task_list import operations
 from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
 from django_dhara.admin.text import colored_label, exact_time, format_name, format_number, relative_time_html, visible
@@ -101,21 +99,13 @@ def _log_changed_tasks(alias: str, author: Any, change: BulkChange, tally: Chang
 class Stop(Action):
     """Stops a bulk change. That needs the permission of the change's own action."""
 
-    @cached_property
-    def change(self) -> Any:
-        return self.model_admin.get_object(self.request, self.object_id)
-
-    @cached_property
-    def database(self) -> str:
-        return str(self.change.database)
-
     def is_allowed(self) -> bool:
-        verb = self.change and _action_of(self.change)
+        verb = self.found and _action_of(self.found)
         return bool(verb and self.model_admin.may(self.request, verb.permission))
 
     def perform(self) -> Result:
-        is_stopped = bulk.stop(self.database, self.change.pk)
-        change = BulkChange.objects.using(self.database).get(pk=self.change.pk)
+        is_stopped = bulk.stop(self.database, self.found.pk)
+        change = BulkChange.objects.using(self.database).get(pk=self.found.pk)
         if not is_stopped:
             return Result(_("The bulk change had already ended: %s") % result_summary(change))
         message = _("The bulk change was stopped: %s") % result_summary(change)
@@ -131,15 +121,15 @@ class Step(Stop):
     is_atomic, is_repeatable = False, True
 
     def perform(self) -> Result:
-        alias, author = self.database, _log_user_id(self.request, self.change)
+        alias, author = self.database, _log_user_id(self.request, self.found)
         try:
-            change = bulk.step(alias, self.change.pk, on_changed=partial(_log_changed_tasks, alias, author))
+            change = bulk.step(alias, self.found.pk, on_changed=partial(_log_changed_tasks, alias, author))
         except databases.TooSlow:
             return self._fail(_("This bulk change cannot continue, because its search timed out."))
         except search.SearchError as error:  # for example, redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s")
             return self._fail(reason % visible(error))
-        if self.change.finished_at is None and change.finished_at is not None:
+        if self.found.finished_at is None and change.finished_at is not None:
             audit.write(author, [_ending_entry(change, "Ended")], change.finished_at)
         if not _accepts_json(self.request):
             return Result("")
@@ -156,10 +146,36 @@ class Step(Stop):
         return Result(f"{reason} {advice}", page=page if _accepts_json(self.request) else None)
 
 
+def status_badge(change: Any) -> SafeString:
+    if change.finished_at:
+        return colored_label("completed", "✓", _("Done"))
+    if change.stopped_at:
+        return colored_label("canceled", "■", _("Stopped"))
+    return colored_label("running", "▸", _("In progress"))
+
+
+def action_label(change: Any) -> str:
+    """Return the label of a bulk change's action, followed by its argument if it has one."""
+    verb = _action_of(change)
+    if verb is None:
+        return visible(change.verb)
+    value = change.arguments.get(verb.argument, "")
+    return f"{verb.label}: {visible(value)}" if verb.argument else str(verb.label)
+
+
+def result_summary(change: Any) -> str:
+    verb = _action_of(change)
+    return operations.format_summary(verb, change.counts, change.spread) if verb else str(change.counts)
+
+
+def _format_search(change: Any) -> SafeString:
+    return format_html("<code>{}</code>", visible(search.redact(change.search)) or _("all tasks"))
+
+
 class BulkChangeAdmin(DetailAdmin):
     """The admin for bulk changes. Any user who may view tasks may also view bulk changes."""
 
-    names = PAGES[BulkChange].names
+    change_form_template = "admin/dhara/bulkchange/page.html"
     history_view = ReadOnlyAdmin.history_view
     list_display = ("verb_", "status_", "search_", "summary_", "reason_", "who_", "began_")
     list_filter = (DatabaseFilter,)
@@ -178,10 +194,6 @@ class BulkChangeAdmin(DetailAdmin):
     def has_module_permission(self, request: HttpRequest) -> bool:
         return self.has_view_permission(request)
 
-    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        changes: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
-        return changes
-
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> tuple[Any, bool]:
         """Leave out the bulk changes whose hidden values could be guessed by searching for them."""
         searches = queryset.order_by().values_list("search", flat=True).distinct() if search_term else ()
@@ -190,48 +202,24 @@ class BulkChangeAdmin(DetailAdmin):
 
     # Columns of the list page
 
-    @admin.display(description=gettext_lazy("status"))
-    def status_(self, change: Any) -> SafeString:
-        return status_badge(change)
+    status_ = column(gettext_lazy("status"), status_badge)
+    search_ = column(gettext_lazy("search"), _format_search)
+    summary_ = column(gettext_lazy("result"), result_summary)
+    reason_ = column(gettext_lazy("reason"), lambda change: visible(change.reason) or "–")
+    who_ = column(gettext_lazy("user"), lambda change: format_name(change.user_name))
+    began_ = column(gettext_lazy("started"), lambda change: relative_time_html(change.created_at, change.now))
 
     @admin.display(description=gettext_lazy("action"))
     def verb_(self, change: Any) -> SafeString:
         return format_html('<a href="{}">{}</a>', self.object_url(change.pk), action_label(change))
 
-    @admin.display(description=gettext_lazy("search"))
-    def search_(self, change: Any) -> SafeString:
-        return _format_search(change)
-
-    @admin.display(description=gettext_lazy("result"))
-    def summary_(self, change: Any) -> str:
-        return result_summary(change)
-
-    @admin.display(description=gettext_lazy("reason"))
-    def reason_(self, change: Any) -> str:
-        return visible(change.reason) or "–"
-
-    @admin.display(description=gettext_lazy("user"))
-    def who_(self, change: Any) -> SafeString:
-        return format_name(change.user_name)
-
-    @admin.display(description=gettext_lazy("started"))
-    def began_(self, change: Any) -> SafeString | str:
-        return relative_time_html(change.created_at, change.now)
-
     # The detail page
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a bulk change."""
-        change = self.get_object(request, object_id)
-        if change is None:
-            raise Http404
-        context = {
-            "title": action_label(change),
-            "database": change.database,
-            **self.progress_context(request, change),
-            **extra_context,
-        }
-        return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
+    def missing_message(self, key: object) -> str:
+        raise Http404  # instead of a warning on the list
+
+    def detail_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
+        return {"title": action_label(change), "database": change.database, **self.progress_context(request, change)}
 
     def _changed_tasks_url(self, change: Any) -> str:
         """Return the URL of a task list that shows the changed tasks, or "" if no search can match them."""
@@ -309,32 +297,6 @@ def search_after_change(change: Any) -> search.Search | None:
 
 def is_in_progress(change: Any) -> bool:
     return change.finished_at is None and change.stopped_at is None
-
-
-def status_badge(change: Any) -> SafeString:
-    if change.finished_at:
-        return colored_label("completed", "✓", _("Done"))
-    if change.stopped_at:
-        return colored_label("canceled", "■", _("Stopped"))
-    return colored_label("running", "▸", _("In progress"))
-
-
-def action_label(change: Any) -> str:
-    """Return the label of a bulk change's action, followed by its argument if it has one."""
-    verb = _action_of(change)
-    if verb is None:
-        return visible(change.verb)
-    value = change.arguments.get(verb.argument, "")
-    return f"{verb.label}: {visible(value)}" if verb.argument else str(verb.label)
-
-
-def result_summary(change: Any) -> str:
-    verb = _action_of(change)
-    return operations.format_summary(verb, change.counts, change.spread) if verb else str(change.counts)
-
-
-def _format_search(change: Any) -> SafeString:
-    return format_html("<code>{}</code>", visible(search.redact(change.search)) or _("all tasks"))
 
 
 def _is_redacted(text: str) -> bool:

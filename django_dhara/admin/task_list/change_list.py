@@ -12,7 +12,7 @@ from uuid import UUID
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import Exists, OuterRef, QuerySet
-from django.db.models.functions import Left, Now
+from django.db.models.functions import Left
 from django.http import HttpRequest
 from django.utils.functional import cached_property
 from django.utils.html import format_html
@@ -28,7 +28,6 @@ from django_dhara.admin.limit_pages.limit_text import describe_outage
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.objects import load_objects
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.registration import PAGES
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.operations import CANCEL, RETRY, VERBS
 from django_dhara.admin.task_page import task_data
@@ -47,6 +46,7 @@ from django_dhara.admin.text import (
     short_time_html,
     state_badge,
     visible,
+    with_note,
 )
 from django_dhara.database import sql
 from django_dhara.flows.explain import find_dead_upstreams
@@ -136,13 +136,9 @@ class TaskChangeList(BoundedChangeList):
 
     # URLs
 
-    def address(self, asked: search.Search, **more: str) -> str:
-        """Return the URL of the task list for a parsed search, in the current database."""
-        return self.address_of(str(asked), **more)
-
-    def address_of(self, text: str, **more: str) -> str:
-        """Return the URL of the task list for a search string, in the current database."""
-        parameters = {"q": text, **more, **dict(self.kept)}
+    def address(self, asked: search.Search | str, **more: str) -> str:
+        """Return the URL of the task list for a search, in the current database."""
+        parameters = {"q": str(asked), **more, **dict(self.kept)}
         return f"?{urlencode({key: value for key, value in parameters.items() if value})}"  # "?" alone shows all tasks
 
     @property
@@ -163,7 +159,7 @@ class TaskChangeList(BoundedChangeList):
     def corrected(self) -> tuple[str, str] | None:
         """The text and URL of a corrected search, or None if there is no correction to suggest."""
         text = self.problem.corrected if self.problem else ""
-        return (visible(text), self.address_of(text)) if text else None
+        return (visible(text), self.address(text)) if text else None
 
     @property
     def hint(self) -> tuple[str, str] | None:
@@ -185,8 +181,11 @@ class TaskChangeList(BoundedChangeList):
             yield MarkedProblem(visible(before), visible(problem.word), visible(after), visible(problem.message))
 
     @property
-    def chips(self) -> list[filters.Chip]:
-        return filters.build_chips(self.asked, self.address)
+    def chips(self) -> list[Choice]:
+        """The terms of the search, each with the URL of the search without it."""
+        return [
+            Choice(visible(term), self.address(self.asked.without(term)), selected=True) for term in self.asked.terms
+        ]
 
     @cached_property
     def groups(self) -> list[Group]:
@@ -212,11 +211,9 @@ class TaskChangeList(BoundedChangeList):
         return [*databases.query_params(self.alias).items()]
 
     @property
-    def has_bulk_changes(self) -> bool:
+    def can_select_all(self) -> bool:
         """Whether bulk changes are available. A custom admin site might not include the bulk change pages."""
         return bulk_changes.is_available(self.model_admin.admin_site.name)
-
-    can_select_all = has_bulk_changes
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
@@ -224,7 +221,7 @@ class TaskChangeList(BoundedChangeList):
         for key, field in search.FIELDS.items():
             if key.startswith("payload.") and redaction.is_redacting():
                 continue
-            yield field.example, self.address_of(field.example) if "…" not in field.example else "", field.help
+            yield field.example, self.address(field.example) if "…" not in field.example else "", field.help
 
     @property
     def databases(self) -> list[Choice]:
@@ -359,10 +356,8 @@ def _age_cell(task: Any) -> SafeString | str:
 
 def _state_cell(task: Any) -> SafeString:
     if task.state == State.RUNNING and task.cancel_requested_at:
-        return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("asked to stop"))
-    if task.is_unneeded:
-        return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("not needed"))
-    return state_badge(task.shown_state)
+        return with_note(state_badge(task.state), _("asked to stop"))
+    return with_note(state_badge(task.state), _("not needed")) if task.is_unneeded else state_badge(task.shown_state)
 
 
 def _wait_cell(wait: Wait, now: datetime) -> SafeString:
@@ -382,20 +377,17 @@ def _timing_cell(task: Any) -> SafeString | str:
     if task.state == State.HELD and task.awaits:
         return format_html('<span class="dhara-quiet">{}</span>', _("after other tasks"))
     if task.state in QUEUED:
-        label = _("due") if task.run_at <= task.now else _("runs")
-        return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(task.run_at, task.now))
-    if task.state == State.RUNNING:
-        started_at = relative_time_html(task.attempted_at or task.now, task.now)
-        return format_html('<span class="dhara-quiet">{}</span> {}', _("started"), started_at)
-    return format_html(
-        '<span class="dhara-quiet">{}</span> {}', _("ended"), relative_time_html(task.finished_at, task.now)
-    )
+        label, when = _("due") if task.run_at <= task.now else _("runs"), task.run_at
+    elif task.state == State.RUNNING:
+        label, when = _("started"), task.attempted_at or task.now
+    else:
+        label, when = _("ended"), task.finished_at
+    return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(when, task.now))
 
 
 class TaskListAdmin(ReadOnlyAdmin):
     """The list of tasks in Django's admin."""
 
-    names = PAGES[Task].names
     # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
     list_display = ("function",)
     changelist_class = TaskChangeList
@@ -406,5 +398,4 @@ class TaskListAdmin(ReadOnlyAdmin):
     change_list_template = "admin/dhara/task/list.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.LARGE_COLUMNS).annotate(now=Now())
-        return tasks
+        return super().get_queryset(request).defer(*task_data.LARGE_COLUMNS)

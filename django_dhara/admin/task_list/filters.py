@@ -9,13 +9,13 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.lists import Choice, Group
-from django_dhara.admin.text import error_name, truncate, visible
+from django_dhara.admin.text import error_name, truncate
 from django_dhara.database import sql, tuning
 from django_dhara.database.fragments import skip_scan
 from django_dhara.humanize import format_number
@@ -96,9 +96,10 @@ def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterat
     errors = [(_("any"), Value("any")), (_("none"), Value("none"))]
     errors += [(error_name(label), value) for label, value in _exact_name_options(names.error)]
     yield build(_("Error"), "error", errors, example="Timeout")
-    yield build(_("Enqueued"), "after", _time_options(), example="2026-11-30")
-    yield build(_("Priority"), "priority", _number_options((">0", "0", "<0")), example=">=10")
-    yield build(_("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), example="2..4")
+    times = {"10m": _("last 10 minutes"), "1h": _("last hour"), "24h": _("last 24 hours"), "7d": _("last 7 days")}
+    yield build(_("Enqueued"), "after", [(label, Value(text)) for text, label in times.items()], example="2026-11-30")
+    yield build(_("Priority"), "priority", [(text, Value(text)) for text in (">0", "0", "<0")], example=">=10")
+    yield build(_("Attempts"), "attempts", [(text, Value(text)) for text in ("0", "1", ">1", ">4")], example="2..4")
     yield build(_("Worker"), "worker", _name_options(names.worker), example="box7:4711")
     yield build(_("Idempotency key"), "key", [], example="receipt-7")
 
@@ -173,30 +174,6 @@ def _name_options(names: Iterable[str]) -> _Options:
 def _exact_name_options(names: Iterable[str]) -> _Options:
     """Return a filter option for each name. The options match the name exactly, not as a suffix of a longer name."""
     return [(truncate(name, MAX_LABEL_LENGTH), Value(name, exact=True)) for name in names]
-
-
-def _number_options(texts: Iterable[str]) -> _Options:
-    return [(text, Value(text)) for text in texts]
-
-
-def _time_options() -> _Options:
-    return [
-        (_("last 10 minutes"), Value("10m")),
-        (_("last hour"), Value("1h")),
-        (_("last 24 hours"), Value("24h")),
-        (_("last 7 days"), Value("7d")),
-    ]
-
-
-class Chip(NamedTuple):
-    """A removable search term shown below the search box. `address` is the URL of the search without that term."""
-
-    label: str
-    address: str
-
-
-def build_chips(asked: Search, address: Address) -> list[Chip]:
-    return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
 def _name_term(name: str, text: str) -> str:

@@ -11,8 +11,9 @@ from dataclasses import replace
 from difflib import get_close_matches
 
 from django_dhara.admin.task_list.filters import FilterNames
-from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, parse, suggest_term
+from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, parse
 from django_dhara.search.language import PAYLOAD
+from django_dhara.search.state_words import suggest_term
 from django_dhara.tasks import parameters
 
 #: The minimum similarity, from 0 to 1, for a name to be suggested.

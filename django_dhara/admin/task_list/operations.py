@@ -24,39 +24,36 @@ from django_dhara.models import Task
 from django_dhara.operate import bulk
 from django_dhara.operate import tasks as operations
 from django_dhara.operate.transitions import MADE_DUE, ChangeResult
-from django_dhara.states import StepState
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepState
 from django_dhara.steps.records import display_name
 from django_dhara.steps.waiting import current_waits
 
 #: The result for a finished task of which only the parts were changed, and the log messages for Cancel and Retry.
 _SUBTASKS, _SUBTASK_MESSAGES = "subtasks", ("Canceled its unfinished subtasks.", "Retried its canceled subtasks.")
 
-_BUSY = ngettext_lazy(
-    "%(count)s is locked by another operation (try again)",
-    "%(count)s are locked by another operation (try again)",
-    "count",
-)
-_STOPPING = ngettext_lazy(
-    "%(count)s has canceled subtasks that are still running (try again)",
-    "%(count)s have canceled subtasks that are still running (try again)",
-    "count",
-)
-_SUPERSEDED = ngettext_lazy(
-    "%(count)s was replaced by a newer job with the same idempotency keys",
-    "%(count)s were replaced by a newer job with the same idempotency keys",
-    "count",
-)
-_DOOMED = ngettext_lazy(
-    "%(count)s would be canceled again at once, because of the tasks that it waits for",
-    "%(count)s would be canceled again at once, because of the tasks that they wait for",
-    "count",
-)
+
 _SKIPPED = {
-    bulk.BUSY: _BUSY,
+    bulk.BUSY: ngettext_lazy(
+        "%(count)s is locked by another operation (try again)",
+        "%(count)s are locked by another operation (try again)",
+        "count",
+    ),
     bulk.MISSING: MISSING_TEXT,
-    bulk.STOPPING: _STOPPING,
-    bulk.SUPERSEDED: _SUPERSEDED,
-    bulk.DOOMED: _DOOMED,
+    bulk.STOPPING: ngettext_lazy(
+        "%(count)s has canceled subtasks that are still running (try again)",
+        "%(count)s have canceled subtasks that are still running (try again)",
+        "count",
+    ),
+    bulk.SUPERSEDED: ngettext_lazy(
+        "%(count)s was replaced by a newer job with the same idempotency keys",
+        "%(count)s were replaced by a newer job with the same idempotency keys",
+        "count",
+    ),
+    bulk.DOOMED: ngettext_lazy(
+        "%(count)s would be canceled again at once, because of the tasks that it waits for",
+        "%(count)s would be canceled again at once, because of the tasks that they wait for",
+        "count",
+    ),
 }
 _SPREAD = ngettext_lazy("%(count)s task spread over %(time)s", "%(count)s tasks spread over %(time)s", "count")
 
@@ -294,6 +291,20 @@ SKIP_SLEEP = TaskAction(
 BUTTONS = VERBS | {verb.name: verb for verb in (CONTINUE, RETRY_FROM, SKIP_SLEEP)}
 
 
+def applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
+    """Yield each action, together with whether the action applies to the task in its current state."""
+    is_queued, is_running = task.state in QUEUED, task.state == State.RUNNING
+    can_retry = task.state in REVIVABLE and not task.is_unneeded
+    yield RETRY, can_retry
+    yield RUN_NOW, is_queued and task.run_at > task.now
+    yield CANCEL, is_queued or (is_running and not task.cancel_requested_at)
+    yield COPY, can_retry
+    yield SNOOZE, is_queued
+    yield CHANGE_PRIORITY, is_queued
+    yield CHANGE_QUEUE, is_queued
+    yield DELETE, task.state in FINAL
+
+
 class RequestedChange(NamedTuple):
     """An action requested by a user, together with the action's arguments and the reason that the user entered."""
 
@@ -354,13 +365,10 @@ def log_message(requested_change: RequestedChange, answer: str) -> str:
         requested_change: the change that the user requested.
         answer: the result for this task, as a key of `TaskAction.answers`.
     """
-    text = (
-        _SUBTASK_MESSAGES[requested_change.verb.is_retry]
-        if answer == _SUBTASKS
-        else requested_change.verb.answers[answer][1]
-    )
-    if requested_change.verb.argument:
-        text %= visible(display_name(str(requested_change.arguments[requested_change.verb.argument])))
+    verb = requested_change.verb
+    text = _SUBTASK_MESSAGES[verb.is_retry] if answer == _SUBTASKS else verb.answers[answer][1]
+    if verb.argument:
+        text %= visible(display_name(str(requested_change.arguments[verb.argument])))
     if plan := requested_change.arguments.get("spread"):
         text += f" Spread over {override('en')(format_duration)(plan['seconds'])}."
     return f"{text} {visible(requested_change.reason)}" if requested_change.reason else text

@@ -16,12 +16,7 @@ from django_dhara.admin import links
 from django_dhara.admin.calls import ShownCall
 from django_dhara.admin.limit_pages.limit_text import describe_outage
 from django_dhara.admin.task_page import live, timeline, tracebacks
-from django_dhara.admin.task_page.task_data import (
-    MAX_CHILDREN,
-    MAX_TEXT_LENGTH,
-    TaskData,
-    own_retention,
-)
+from django_dhara.admin.task_page.task_data import MAX_CHILDREN, TaskData, own_retention
 from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
@@ -31,7 +26,6 @@ from django_dhara.admin.text import (
     first_line,
     format_duration,
     format_name,
-    format_number,
     is_stop,
     state_badge,
     state_look,
@@ -69,11 +63,10 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "data": scene,
         "heading": scene.calls[scene.task.id].html,
         **status_context(scene),
-        "timeline": timeline.build_timeline(scene),
+        "timeline": [(event, exact_time_html(event.when, scene.now)) for event in timeline.build_timeline(scene)],
         "details": [*_detail_rows(scene)],
         "arguments": next((document for document in scene.documents if document.name == "payload"), None),
         "documents": [document for document in scene.documents if document.name != "payload"],
-        "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
         "has_stopped": any(map(timeline.has_stopped, scene.attempts)),
         "warnings": [
@@ -83,7 +76,8 @@ def page_context(scene: TaskData) -> dict[str, Any]:
         "short_retries": _describe_short_retries(scene),
         "is_erased": own_retention(scene.task).erased,
         "children": [
-            (_task_link(scene, id_, path), state_badge(state)) for id_, path, state in scene.children[:MAX_CHILDREN]
+            (scene.calls.get(id_, ShownCall(path)).link(scene.site, id_), state_badge(state))
+            for id_, path, state in scene.children[:MAX_CHILDREN]
         ],
         "more_children": len(scene.children) > MAX_CHILDREN,
     }
@@ -136,10 +130,6 @@ def _link_task_ids(data: TaskData, text: str) -> SafeString:
         for position, piece in enumerate(_TASK_ID.split(text))
     )
     return format_html_join("", "{}", zip(pieces))
-
-
-def _task_link(data: TaskData, id_: Any, path: str) -> SafeString | str:
-    return data.calls.get(id_, ShownCall(path)).link(data.site, id_)
 
 
 def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
@@ -195,10 +185,10 @@ def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
         yield _("Last error"), format_html("<code>{}</code>", format_name(error_name(task.error_class)))
     yield _("Backend"), format_name(task.backend)
     if data.origin:
-        yield data.origin.label, links.link_or_text(data.origin.address, data.origin.shown)
+        yield data.origin
     parent_label = _("Triggered by") if task.is_follower else _("Enqueued by")
-    if data.parent:
-        yield parent_label, _task_link(data, data.parent.pk, data.parent.function)
+    if parent := data.calls.get(task.parent_id):
+        yield parent_label, parent.link(data.site, task.parent_id)
     elif task.parent_id:
         yield parent_label, format_html(_("{} (deleted)"), task.parent_id)
 

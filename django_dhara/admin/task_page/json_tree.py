@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import format_number, truncate, visible_lines
+from django_dhara.admin.text import format_number, truncate, visible_lines, with_note
 
 #: Limits on a tree: the total number of values, the items per list or object, the nesting depth, and the length of
 #: strings and keys.
@@ -113,7 +113,7 @@ def _render_string(value: str) -> SafeString:
     if len(value) <= MAX_STRING_LENGTH:
         return html
     size = _("text of %s characters") % format_number(len(value))
-    return format_html('{} <span class="dhara-quiet">{}</span>', html, size)
+    return with_note(html, size)
 
 
 def _describe_size(value: dict[str, Any] | list[Any]) -> str:

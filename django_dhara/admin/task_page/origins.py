@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from django.contrib.admin.utils import quote
 from django.db.models import Q
 from django.db.models.fields.json import KeyTextTransform, KeyTransform
 from django.utils.html import format_html
-from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import links
@@ -31,33 +30,26 @@ ANNOTATIONS = {
 MAX_PUBLISH_DELAY = timedelta(seconds=5)
 
 
-class Origin(NamedTuple):
-    """The schedule or event that created a task. The `shown` field holds its description as HTML."""
-
-    label: str
-    #: The URL of the schedule's or topic's admin page, or "" if there is none.
-    address: str
-    shown: SafeString
-
-
-def find_origin(alias: str, task: Any, site: str) -> Origin | None:
-    """Return the schedule or event that created a task, or None if a cheap query cannot find one."""
+def find_origin(alias: str, task: Any, site: str) -> tuple[str, str] | None:
+    """Return a label and a link for the schedule or event that created a task, if a cheap query finds one."""
     if task.slot:
         return _schedule_origin(alias, task, site)
     return None if task.is_follower or task.pk.version != 7 else _event_origin(alias, task, site)
 
 
-def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:
+def _schedule_origin(alias: str, task: Any, site: str) -> tuple[str, str] | None:
     slot = parse_slot({SLOT_KEY: task.slot})
     if slot is None:
         return None
     rows = Schedule.objects.using(alias).filter(backend=task.backend, name=slot.schedule)
     schedule_id = rows.values_list("pk", flat=True).first()
     url = links.admin_url(site, "schedule_change", quote(schedule_key(alias, schedule_id))) if schedule_id else ""
-    return Origin(_("Schedule"), url, format_html("{}, {}", format_name(slot.schedule), exact_time(slot.slot)))
+    return _("Schedule"), links.link_or_text(
+        url, format_html("{}, {}", format_name(slot.schedule), exact_time(slot.slot))
+    )
 
 
-def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
+def _event_origin(alias: str, task: Any, site: str) -> tuple[str, str] | None:
     """Find the event that created a task, by searching the events whose ids were generated just after the task's id.
 
     This does not work for a task that was created by a replay, because the replayed event is older than the task.
@@ -69,4 +61,5 @@ def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
     row = matches.values_list("backend", "topic").first()
     if row is None:
         return None
-    return Origin(_("Event"), links.admin_url(site, "event_change", quote(topic_key(*row))), format_name(row[1]))
+    url = links.admin_url(site, "event_change", quote(topic_key(*row)))
+    return _("Event"), links.link_or_text(url, format_name(row[1]))

@@ -11,7 +11,7 @@ from uuid import UUID
 from django.core.exceptions import PermissionDenied
 from django.db.models import F
 from django.db.models.functions import Now
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -19,7 +19,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.access import logs
 from django_dhara.access.stored_secrets import secrets_of
-from django_dhara.admin.task_page import live, timeline
+from django_dhara.admin.task_page import live, task_data, timeline
 from django_dhara.admin.task_page.views import TaskPageAdmin
 from django_dhara.admin.text import colored_label, relative_time_html, state_badge
 from django_dhara.models import Attempt, RunLog, Task
@@ -42,9 +42,6 @@ _OUTPUT = '<pre id="dhara-line-{number}" class="dhara-output"><time>{time} </tim
 class RunLogAdmin(TaskPageAdmin):
     """Provides the context and the refresh view of the section."""
 
-    def get_urls(self) -> list[Any]:
-        return [self.admin_path("<uuid:task_id>/log/", self.log_view, "dhara_task_log"), *super().get_urls()]
-
     def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         if not self.may_see_logs(request):
             return {}
@@ -54,12 +51,7 @@ class RunLogAdmin(TaskPageAdmin):
         """Render only the section. The page polls this view until the task has finished."""
         if not self.may_see_logs(request):
             raise PermissionDenied
-        alias = self._get_viewable_task(request, task_id).database
-        tasks = Task.objects.using(alias).filter(pk=task_id).only("function", "state", "lease", "run_at", "finished_at")
-        task: Any = tasks.annotate(now=Now()).first()
-        if task is None:
-            raise Http404
-        task.database = alias
+        task = task_data.reload(self._get_viewable_task(request, task_id), Task.objects.annotate(now=Now()))
         return self._render_fragment(request, "log", task, self.log_context(request, task))
 
 

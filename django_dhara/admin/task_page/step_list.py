@@ -92,7 +92,7 @@ class Row(NamedTuple):
     action: TaskAction | None = None
 
 
-def steps_context(data: TaskData, last: str, *, may_see_logs: bool = False) -> dict[str, Any]:
+def steps_context(data: TaskData, last: str, *, may_see_logs: bool) -> dict[str, Any]:
     """Return the template context for the steps of a task. `last` is the value of the query parameter."""
     total, task = data.step_count, data.task
     if not total:
@@ -231,10 +231,8 @@ def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
 def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> CalledTask:
     if task is None:
         return CalledTask(format_html(_("{} (deleted)"), id_))
-    call, (start, end) = (
-        CalledTask(task.call.link(data.site, id_), state_badge(task.shown_state)),
-        _span_of_task(data, task),
-    )
+    call = CalledTask(task.call.link(data.site, id_), state_badge(task.shown_state))
+    start, end = _span_of_task(data, task)
     if not (start and end):
         return call
     duration = format_duration(max((end - start).total_seconds(), 0))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import HttpRequest
 from django.utils.translation import gettext_lazy
 
 from django_dhara.admin.calls import describe_path, show_handlers
@@ -24,8 +24,6 @@ from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
     BUTTONS,
     CANCEL,
-    CHANGE_PRIORITY,
-    CHANGE_QUEUE,
     CONTINUE,
     COPY,
     DELETE,
@@ -33,9 +31,9 @@ from django_dhara.admin.task_list.operations import (
     RETRY_FROM,
     RUN_NOW,
     SKIP_SLEEP,
-    SNOOZE,
     VERBS,
     TaskAction,
+    applicability,
 )
 from django_dhara.admin.task_page import fields, step_list, task_data
 from django_dhara.admin.task_page.run_logs import RunLogAdmin
@@ -44,7 +42,7 @@ from django_dhara.admin.task_page.views import ShowStack
 from django_dhara.models import Task
 from django_dhara.operate.handlers import failure_handlers
 from django_dhara.operate.jobs import preview_cancel, read_ended_job
-from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
+from django_dhara.states import REVIVABLE, State, StepKind
 
 
 class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin, DetailAdmin):
@@ -71,22 +69,15 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
 
     # The detail page of a task
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a task."""
-        task = self.get_object(request, object_id)
-        if task is None:
-            return self.redirect_with_warning(request, self.missing_message(object_id))
-        full_task = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
-        if full_task is None:
-            raise Http404
-        full_task.database = task.database
+    def detail_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
+        full_task = task_data.reload(task, task_data.with_documents(Task.objects.all()))
         data = task_data.load_page_data(
             task.database, full_task, self.admin_site.name, may_see_logs=self.may_see_logs(request)
         )
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         references = data.calls[task.pk].objects
         objects = load_objects(request, self.admin_site, references)
-        context = {
+        return {
             "title": str(data.calls[task.pk]),
             "handlers": show_handlers(task.database, handlers),
             "objects": [
@@ -104,9 +95,7 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
             ),
             **self.live_context(request, full_task),
             **self.log_context(request, full_task),
-            **extra_context,
         }
-        return self.render_page(request, self.change_form_template, context)
 
     def _actions_context(self, request: HttpRequest, data: task_data.TaskData) -> dict[str, Any]:
         """Return the buttons and links with which this user can change the task."""
@@ -132,7 +121,7 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
 
     def _buttons(self, request: HttpRequest, data: task_data.TaskData, for_parts: dict[str, bool]) -> Iterator[Button]:
         """Yield a button for each action that the user may apply to this task. The most common actions come first."""
-        for verb, is_applicable in _action_applicability(data.task):
+        for verb, is_applicable in applicability(data.task):
             if (is_applicable or for_parts.get(verb.name)) and self.offers(request, verb.name):
                 # A waiting task needs no help, so none of its buttons stands out.
                 is_plain = data.wait or (verb is RETRY and data.task.is_resolved)
@@ -150,20 +139,6 @@ class Button(NamedTuple):
 
 
 _BUTTON_CLASSES = {RETRY.name: "default", RUN_NOW.name: "default", DELETE.name: "dhara-grave"}
-
-
-def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
-    """Yield each action, together with whether the action applies to the task in its current state."""
-    is_queued, is_running = task.state in QUEUED, task.state == State.RUNNING
-    can_retry = task.state in REVIVABLE and not task.is_unneeded
-    yield RETRY, can_retry
-    yield RUN_NOW, is_queued and task.run_at > task.now
-    yield CANCEL, is_queued or (is_running and not task.cancel_requested_at)
-    yield COPY, can_retry
-    yield SNOOZE, is_queued
-    yield CHANGE_PRIORITY, is_queued
-    yield CHANGE_QUEUE, is_queued
-    yield DELETE, task.state in FINAL
 
 
 replace_stand_in(Task, TaskAdmin)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -14,6 +15,7 @@ from django.contrib.admin.utils import quote
 from django.db.models import Func, IntegerField
 from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Left, Length, Now, Right
+from django.shortcuts import get_object_or_404
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -22,7 +24,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import corrections, logs, reasons, redaction, steps
 from django_dhara.access.columns import displayed_text
 from django_dhara.access.stored_secrets import LAYOUT, secrets_of
-from django_dhara.admin import audit, databases, links
+from django_dhara.admin import audit, links
 from django_dhara.admin.calls import ShownCall, load_calls, name_arguments
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
@@ -100,11 +102,10 @@ class TaskData:
     #: The admin log entries, or None if they took too long to load.
     entries: Sequence[LogEntry] | None = ()
     children: Sequence[tuple[UUID, str, str]] = ()
-    parent: Task | None = None
     #: Whether the task is part of a flow.
     is_linked: bool = False
-    #: The schedule or event that created the task.
-    origin: origins.Origin | None = None
+    #: A label and a link for the schedule or event that created the task.
+    origin: tuple[str, str] | None = None
     paused_at: datetime | None = None
     #: The user who paused the task's queue, if it was paused in the admin.
     paused_by: str = ""
@@ -173,18 +174,18 @@ def has_changed_steps(alias: str, task: Any) -> bool:
     return may_be_refused and path.find_refusal(alias, task.pk, task.lease, {}).endswith(path.REPLAY_ENDINGS)
 
 
-def first_task(queryset: TaskQuerySet) -> Any:
-    """Return the first task of the queryset without its large columns, or None if the queryset is empty."""
-    return next(iter(queryset.defer(*LARGE_COLUMNS).annotate(shown_state=badge_state())), None)
+def reload(task: Any, tasks: Any) -> Any:
+    """Read a task again from a queryset, with its annotations and without the large columns, or raise `Http404`."""
+    tasks = tasks.using(task.database).defer(*LARGE_COLUMNS).annotate(shown_state=badge_state())
+    row = get_object_or_404(tasks, pk=task.pk)
+    row.database = task.database
+    return row
 
 
-def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = False) -> TaskData:
+def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool) -> TaskData:
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
     attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
-    mask_secrets(alias, task, attempts)
-    for attempt in attempts:
-        shown = logs.display_traceback(task.function, attempt.trace, may_see_logs=may_see_logs)
-        attempt.trace, attempt.trace_size = shown, attempt.trace_size - len(attempt.trace) + len(shown)
+    mask_secrets(alias, task, attempts, may_see_logs=may_see_logs)
     if task.result_text and task.result_size <= MAX_TREE_LENGTH:
         task.result_text = logs.display_result(task.function, task.result_text, may_see_logs=may_see_logs)
         task.result_size = len(task.result_text)
@@ -193,12 +194,9 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
         load_refresh_data(alias, task, site, attempts),
         attempts=attempts[:MAX_ATTEMPTS_SHOWN][::-1],
         more_attempts=attempts[0].total_count - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
-        entries=_load_log_entries(task.id),
+        entries=(entries := audit.get_log_entries(Task, str(task.id), MAX_LOG_ENTRIES)) and entries[::-1],
         children=children,
         calls={task.id: ShownCall(task.function), **load_calls(alias, [task.id, *related_ids])},
-        parent=Task.objects.using(alias).filter(id=task.parent_id).only("id", "function", "state").first()
-        if task.parent_id
-        else None,
         is_linked=flow.is_linked(alias, task.id),
         step_count=0 if own_retention(task).erased else steps.count_steps(alias, task.id),
         corrections=corrections.read_corrections(alias, task.id, task.own_options),
@@ -207,7 +205,7 @@ def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool = Fal
     )
 
 
-def mask_secrets(alias: str, task: Any, attempts: Iterable[Any]) -> None:
+def mask_secrets(alias: str, task: Any, attempts: Iterable[Any], *, may_see_logs: bool) -> None:
     """Mask the texts of a task from `with_documents()` and of its attempts, and give the task its `secrets`."""
     if task.payload_size > MAX_TREE_LENGTH:
         secrets = task.secrets = secrets_of(alias, task.pk)
@@ -225,6 +223,7 @@ def mask_secrets(alias: str, task: Any, attempts: Iterable[Any]) -> None:
     for attempt in attempts:
         attempt.message_text = secrets.mask(attempt.message_text)
         mask(attempt, "trace", "trace_size", secrets.mask)
+        mask(attempt, "trace", "trace_size", partial(logs.display_traceback, task.function, may_see_logs=may_see_logs))
 
 
 def load_refresh_data(alias: str, task: Any, site: str, attempts: Sequence[Attempt] = ()) -> TaskData:
@@ -300,7 +299,7 @@ def _build_arguments(task: Any, text: str, size: int) -> Document:
     return document._replace(is_redacted=shown.is_redacted)
 
 
-def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool = False) -> str | None:
+def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool) -> str | None:
     """Return the full text of a JSON column, redacted if necessary, or None if it is NULL or must not be shown."""
     row = Task.objects.using(alias).filter(pk=task.pk).values_list(displayed_text(name), "function", LAYOUT).first()
     if row is None or row[0] is None:
@@ -331,14 +330,6 @@ def attempts_of(alias: str, id_: UUID) -> Any:
 def _load_workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mapping[UUID, Worker]:
     ids = {attempt.worker_id for attempt in attempts} | ({task.worker_id} if task.worker_id else set())
     return Worker.objects.using(alias).in_bulk(ids)
-
-
-def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
-    """Return a task's log entries, oldest first, or None if they take too long to load."""
-    try:
-        return audit.get_log_entries(Task, str(id_), MAX_LOG_ENTRIES)[::-1]
-    except databases.TooSlow:
-        return None
 
 
 def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:

@@ -27,7 +27,6 @@ from django_dhara.admin.text import (
     attempts_allowed,
     error_name,
     exact_time,
-    exact_time_html,
     first_line,
     format_duration,
     format_name,
@@ -61,12 +60,11 @@ _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
 
 class Event(NamedTuple):
-    """An event on a task's timeline. The `shown` field holds its formatted time, and `kind` selects its color."""
+    """An event on a task's timeline. `kind` selects its color."""
 
     when: datetime
-    shown: SafeString | str
     kind: str
-    title: SafeString | str
+    title: Any
     detail: SafeString | str = ""
 
 
@@ -278,10 +276,6 @@ def build_timeline(scene: TaskData) -> list[Event]:
     return sorted(events, key=lambda event: event.when)
 
 
-def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: Any = "") -> Event:
-    return Event(when, exact_time_html(when, data.now), kind, title, detail)
-
-
 def _enqueue_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     detail: SafeString | str = ""
@@ -290,7 +284,7 @@ def _enqueue_events(data: TaskData) -> Iterator[Event]:
     is_released = data.is_linked and task.run_at <= data.now
     if not (data.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % format_duration((task.run_at - task.enqueued_at).total_seconds())
-    yield _make_event(data, task.enqueued_at, "pending", _("Enqueued"), detail)
+    yield Event(task.enqueued_at, "pending", _("Enqueued"), detail)
 
 
 def restarted_attempt_ids(scene: TaskData) -> set[int]:
@@ -318,7 +312,7 @@ def _attempt_events(data: TaskData) -> Iterator[Event]:
         detail = format_html("{} · {}", error, worker_link(data, attempt.worker_id))
         if is_given_up(attempt):
             title, detail = format_html("{}", _("The breaker gave up")), error
-        yield _make_event(data, attempt.ended_at, "canceled" if has_stopped(attempt) else "dead", title, detail)
+        yield Event(attempt.ended_at, "canceled" if has_stopped(attempt) else "dead", title, detail)
 
 
 def format_run_time(attempt: Attempt) -> str:
@@ -342,10 +336,10 @@ def _current_run_events(data: TaskData) -> Iterator[Event]:
     """Yield an event for the start of the current or successful run. `_attempt_events()` covers failed runs."""
     task = data.task
     if data.step_count and task.started_at and task.state in QUEUED:
-        yield _make_event(data, task.started_at, "running", _("Started"))
+        yield Event(task.started_at, "running", _("Started"))
     if task.state in (State.RUNNING, State.COMPLETED) and task.attempted_at:
         title = format_html(_("Attempt {} started"), task.failures + task.lost + 1)
-        yield _make_event(data, task.attempted_at, "running", title, worker_link(data, task.worker_id))
+        yield Event(task.attempted_at, "running", title, worker_link(data, task.worker_id))
 
 
 def _user_action_events(data: TaskData) -> Iterator[Event]:
@@ -357,9 +351,9 @@ def _user_action_events(data: TaskData) -> Iterator[Event]:
         if entry.change_message.startswith(audit.CORRECTED) and data.corrections:
             continue  # `_correction_events()` has more details
         detail = format_html(_("by {}"), format_name(entry.user.get_username()))
-        yield _make_event(data, entry.action_time, "person", visible(entry.get_change_message()), detail)
+        yield Event(entry.action_time, "person", visible(entry.get_change_message()), detail)
     if data.task.cancel_requested_at:
-        yield _make_event(data, data.task.cancel_requested_at, "canceled", _("Cancel requested"))
+        yield Event(data.task.cancel_requested_at, "canceled", _("Cancel requested"))
 
 
 def _correction_events(data: TaskData) -> Iterator[Event]:
@@ -371,7 +365,7 @@ def _correction_events(data: TaskData) -> Iterator[Event]:
         if count := correction.removed:
             lines.append(format_html(ngettext("{} argument was removed.", "{} arguments were removed.", count), count))
         detail = format_html_join("", "<div>{}</div>", zip(lines))
-        yield _make_event(data, correction.at, "person", _("Corrected and retried"), detail)
+        yield Event(correction.at, "person", _("Corrected and retried"), detail)
 
 
 def is_run_at_unset(scene: TaskData) -> bool:
@@ -384,10 +378,10 @@ def is_run_at_unset(scene: TaskData) -> bool:
 def _final_events(data: TaskData) -> Iterator[Event]:
     task = data.task
     if task.shown_state in Job.values:
-        yield _make_event(data, task.finished_at, "running", _("The function returned"))
+        yield Event(task.finished_at, "running", _("The function returned"))
     elif task.finished_at:
-        yield _make_event(data, task.finished_at, task.state.lower(), State(task.state).label)
+        yield Event(task.finished_at, task.state.lower(), State(task.state).label)
     elif task.state in QUEUED and task.run_at > data.now and not is_run_at_unset(data):
-        yield _make_event(data, task.run_at, "next", _("Due"))
+        yield Event(task.run_at, "next", _("Due"))
     if task.state in QUEUED and task.expires_at and not task.started_at:
-        yield _make_event(data, task.expires_at, "next", _("Expires"))
+        yield Event(task.expires_at, "next", _("Expires"))

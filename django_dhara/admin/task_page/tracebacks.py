@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from itertools import groupby
 from typing import Literal, NamedTuple
 
@@ -55,7 +54,9 @@ def split_traceback(text: str, function: str) -> list[TracebackSection]:
     """
     parts = _parse_frames(visible_lines(text), function)
     no_project_frames = not any(part.kind == "own" for part in parts)
-    return [_build_section(group, no_project_frames=no_project_frames) for group in _group_adjacent(parts)]
+    # Adjacent parts of the same kind form one section, except that each frame of project code has its own.
+    groups = groupby(parts, lambda part: id(part) if part.kind == "own" else part.kind)
+    return [_build_section([*group], no_project_frames=no_project_frames) for _key, group in groups]
 
 
 def error_location(text: str, function: str) -> str:
@@ -98,15 +99,6 @@ def _library_package(path: str, project_package: str) -> str | None:
             package = match[1].removesuffix(".py")
             return None if package == project_package else package
     return None
-
-
-def _group_adjacent(parts: list[_Part]) -> Iterator[list[_Part]]:
-    """Group adjacent parts of the same kind. Each frame of project code gets a group of its own."""
-    for kind, group in groupby(parts, lambda part: part.kind):
-        if kind == "own":
-            yield from ([frame] for frame in group)
-        else:
-            yield list(group)
 
 
 def _build_section(group: list[_Part], *, no_project_frames: bool) -> TracebackSection:

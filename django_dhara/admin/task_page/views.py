@@ -39,14 +39,6 @@ class ShowStack(ActionOnTask):
 class TaskPageAdmin(ReadOnlyAdmin):
     """Provides the download, refresh and stack views for a task's detail page."""
 
-    def get_urls(self) -> list[Any]:
-        return [
-            self.admin_path("<uuid:task_id>/document/<str:document>/", self.document_view, "dhara_task_document"),
-            self.admin_path("<uuid:task_id>/live/", self.live_view, "dhara_task_live"),
-            self.admin_path("<uuid:task_id>/stack/<int:command>/", self.answer_view, "dhara_task_answer"),
-            *super().get_urls(),
-        ]
-
     def may_see_stacks(self, request: HttpRequest) -> bool:
         return self.may(request, ShowStack.permission)
 
@@ -80,14 +72,10 @@ class TaskPageAdmin(ReadOnlyAdmin):
 
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """Render only the status section of a task's page. The page polls this view until the task has finished."""
-        task = self._get_viewable_task(request, task_id)
-        row = task_data.first_task(live.with_progress(Task.objects.using(task.database).filter(pk=task.pk)))
-        if row is None:
-            raise Http404
-        row.database = task.database
-        data = task_data.load_refresh_data(task.database, row, self.admin_site.name)
-        context = {**fields.status_context(data), **self.live_context(request, row)}
-        return self._render_fragment(request, "live", row, context)
+        task = task_data.reload(self._get_viewable_task(request, task_id), live.with_progress(Task.objects.all()))
+        data = task_data.load_refresh_data(task.database, task, self.admin_site.name)
+        context = {**fields.status_context(data), **self.live_context(request, task)}
+        return self._render_fragment(request, "live", task, context)
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
         """Render the stack that the worker sent, or a notice that the worker has not responded yet."""

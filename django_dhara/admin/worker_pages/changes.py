@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
 from typing import Any, ClassVar
 
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext_lazy
 
-from django_dhara.admin import audit, databases
+from django_dhara.admin import audit
 from django_dhara.admin.actions.action import with_count
 from django_dhara.admin.actions.rows import DONE, RowAction
 from django_dhara.admin.text import worker_name
@@ -28,10 +27,6 @@ _GONE = ngettext_lazy("%(count)s is no longer running", "%(count)s are no longer
 
 class WorkerCommand(RowAction):
     verb: Command.Verb
-
-    @cached_property
-    def database(self) -> str:
-        return str(self.rows[0].database if self.object_id and self.rows else databases.selected_alias(self.request))
 
     def change(self, row: Any) -> str:
         if fleet.send_command(self.database, self.verb, [row.pk]):

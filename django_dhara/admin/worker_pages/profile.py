@@ -18,9 +18,11 @@ from django_dhara.admin.text import (
     alert,
     colored_label,
     format_name,
+    format_names,
     host_and_pid,
     relative_time_html,
     visible,
+    with_note,
     worker_name,
 )
 from django_dhara.humanize import format_number, format_period
@@ -156,9 +158,7 @@ def format_queues(worker: Any) -> SafeString | str:
 
 def _format_names(names: Any) -> SafeString:
     """Format a list of names from a JSON column. The column is not guaranteed to contain a valid list."""
-    return format_html_join(
-        ", ", "{}", ((format_name(name),) for name in (names if isinstance(names, list) else [names]))
-    )
+    return format_names(names if isinstance(names, list) else [names])
 
 
 def format_slots(worker: Any) -> SafeString | str:
@@ -180,7 +180,7 @@ def format_run_counts(tally: Tally | None) -> SafeString | str:
     if not tally.failed:
         return text
     failed_text = _("%s failed") % format_number(tally.failed)
-    return format_html('{} <span class="dhara-quiet">{}</span>', text, failed_text)
+    return with_note(text, failed_text)
 
 
 def format_memory(worker: Any) -> str:

@@ -7,23 +7,22 @@ from datetime import timedelta
 from typing import Any, ClassVar
 
 from django.contrib import admin
-from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara.admin import databases, links
+from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.drawing.charts import HATCH
-from django_dhara.admin.lists import BoundedChangeList, DatabaseFilter, Filter
+from django_dhara.admin.lists import DatabaseFilter, Filter, column
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import DetailAdmin
-from django_dhara.admin.registration import PAGES, replace_stand_in
-from django_dhara.admin.text import age_html, relative_time_html, worker_name
+from django_dhara.admin.registration import replace_stand_in
+from django_dhara.admin.text import age_html, relative_time_html, with_note, worker_name
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.admin.worker_pages.changes import Drain, ShowStacks
 from django_dhara.admin.worker_pages.profile import (
@@ -53,45 +52,24 @@ class StatusFilter(Filter):
 
     title = gettext_lazy("status")
     parameter_name = "status"
-    _CHOICES: ClassVar = {
-        None: Q(status__in=PRESENT),
-        "live": Q(status__in=(Status.ALIVE, Status.DRAINING)),
-        "late": Q(status=Status.LATE),
+    default = Q(status__in=PRESENT)
+    options: ClassVar = {
+        "live": (gettext_lazy("Alive or draining"), Q(status__in=(Status.ALIVE, Status.DRAINING))),
+        "late": (gettext_lazy("Late"), Q(status=Status.LATE)),
         # This filter selects the same workers that the overview page counts as lost.
-        RECENTLY_LOST: Q(status=Status.LOST, heartbeat_at__gt=Now() - timedelta(seconds=LOST_SECONDS)),
-        "lost": Q(status=Status.LOST),
-        "stopped": Q(status=Status.STOPPED),
-        "all": Q(),
+        RECENTLY_LOST: (
+            gettext_lazy("Lost in the last hour"),
+            Q(status=Status.LOST, heartbeat_at__gt=Now() - timedelta(seconds=LOST_SECONDS)),
+        ),
+        "lost": (gettext_lazy("Lost"), Q(status=Status.LOST)),
+        "stopped": (gettext_lazy("Stopped"), Q(status=Status.STOPPED)),
+        "all": (gettext_lazy("All"), Q()),
     }
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        return [
-            ("live", _("Alive or draining")),
-            ("late", _("Late")),
-            (RECENTLY_LOST, _("Lost in the last hour")),
-            ("lost", _("Lost")),
-            ("stopped", _("Stopped")),
-            ("all", _("All")),
-        ]
 
     def choices(self, changelist: Any) -> Any:
         default_choice, *other_choices = super().choices(changelist)
         yield {**default_choice, "display": _("Current")}
         yield from other_choices
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        if self.value() not in self._CHOICES:
-            raise IncorrectLookupParameters("status")
-        return queryset.filter(self._CHOICES[self.value()])
-
-
-class WorkerChangeList(BoundedChangeList):
-    """The worker list. It loads the running tasks of all workers in one query, and the worker statistics in another."""
-
-    def get_results(self, request: HttpRequest) -> None:
-        super().get_results(request)
-        self.result_list = list(self.result_list)
-        _attach_work(request, databases.selected_alias(request), self.result_list, MAX_TASKS_IN_LIST)
 
 
 def _attach_work(request: HttpRequest, alias: str, workers: list[Any], max_tasks: int) -> None:
@@ -107,10 +85,8 @@ def _attach_work(request: HttpRequest, alias: str, workers: list[Any], max_tasks
 
 
 class WorkerAdmin(DetailAdmin):
-    names = PAGES[Worker].names
     escaped_fields = ("name",)
     list_display = ("worker_", "status_", "queues_", "slots_", "runs_", "settled_", "memory_")
-    changelist_class = WorkerChangeList
     list_filter = (DatabaseFilter, StatusFilter)
     search_fields = ("host", "name", "version")
     search_help_text = gettext_lazy("Search by host, name or version.")
@@ -126,6 +102,14 @@ class WorkerAdmin(DetailAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return fleet.with_status(super().get_queryset(request))
 
+    def attach_details(self, request: HttpRequest, rows: list[Any]) -> None:
+        _attach_work(request, databases.selected_alias(request), rows, MAX_TASKS_IN_LIST)
+
+    queues_ = column(gettext_lazy("queues"), format_queues)
+    slots_ = column(gettext_lazy("busy"), format_slots)
+    settled_ = column(gettext_lazy("5 min"), lambda worker: format_run_counts(worker.recent_totals))
+    memory_ = column(gettext_lazy("memory"), format_memory)
+
     @admin.display(description=gettext_lazy("status"))
     def status_(self, worker: Any) -> SafeString:
         """Show the status and the time of the last heartbeat."""
@@ -133,20 +117,12 @@ class WorkerAdmin(DetailAdmin):
             last_seen = relative_time_html(worker.stopped_at, worker.now)
         else:
             last_seen = format_html(_("last seen {} ago"), age_html(worker.heartbeat_at, worker.now))
-        return format_html('{} <span class="dhara-quiet">{}</span>', worker_badge(worker), last_seen)
+        return with_note(worker_badge(worker), last_seen)
 
     @admin.display(description=gettext_lazy("worker"))
     def worker_(self, worker: Any) -> SafeString:
         name = worker_name(worker, self.object_url(worker.pk))
-        return format_html('{} <span class="dhara-quiet">{}</span>', name, format_uptime(worker))
-
-    @admin.display(description=gettext_lazy("queues"))
-    def queues_(self, worker: Any) -> SafeString | str:
-        return format_queues(worker)
-
-    @admin.display(description=gettext_lazy("busy"))
-    def slots_(self, worker: Any) -> SafeString | str:
-        return format_slots(worker)
+        return with_note(name, format_uptime(worker))
 
     @admin.display(description=gettext_lazy("running now"))
     def runs_(self, worker: Any) -> SafeString | str:
@@ -166,25 +142,9 @@ class WorkerAdmin(DetailAdmin):
     def _running_tasks_url(self, worker: Any) -> str:
         return links.task_list_url(self.admin_site.name, worker.database, state=State.RUNNING, worker=worker.pk)
 
-    @admin.display(description=gettext_lazy("5 min"))
-    def settled_(self, worker: Any) -> SafeString | str:
-        return format_run_counts(worker.recent_totals)
-
-    @admin.display(description=gettext_lazy("memory"))
-    def memory_(self, worker: Any) -> str:
-        return format_memory(worker)
-
     # The detail page
 
-    def detail_view(self, request: HttpRequest, object_id: str, extra_context: Any) -> HttpResponse:
-        """Show the detail page of a worker."""
-        worker = self.get_object(request, object_id)
-        if worker is None:
-            return self.redirect_with_warning(request, self.missing_message(object_id))
-        context = {**self._page_context(request, worker), **extra_context}
-        return self.render_page(request, "admin/dhara/worker/page.html", context)
-
-    def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
+    def detail_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
         _attach_work(request, alias, [worker], MAX_TASKS_ON_PAGE)
         last_hour = worker_data.last_hour_series(alias, worker.pk)
@@ -217,7 +177,7 @@ class WorkerAdmin(DetailAdmin):
             "commands": [*_command_rows(commands, worker, is_present=is_present)],
             "stacks": worker_data.stacks(alias, reply) if reply else [],
             "stacks_at": relative_time_html(reply.answered_at, worker.now) if reply else "",
-            "entries": [*history.log_rows(Worker, str(worker.pk), worker.now)],
+            "entries": audit.log_rows(Worker, str(worker.pk), worker.now),
         }
 
 

@@ -27,7 +27,7 @@ MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
 MAX_THREADS, MAX_STACK_LENGTH = 300, 6000
 
 
-def running_tasks(alias: str, workers: Iterable[UUID], named: int = MAX_TASKS_IN_LIST) -> dict[UUID, list[Task]]:
+def running_tasks(alias: str, workers: Iterable[UUID], named: int) -> dict[UUID, list[Task]]:
     """Return the running tasks of each worker, oldest first. `named` is the maximum number of tasks per worker.
 
     Each task is annotated with `number`, the total number of tasks that its worker is running.
