@@ -1,4 +1,4 @@
-"""The charts on the overview page."""
+"""The charts on the overview, which the pages of queues and workers show too."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from django_dhara import stats
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.drawing.charts import HEIGHT, AxisLabel, Bar, Chart, TimeScale
 from django_dhara.humanize import format_number, format_rate, format_short_time
-from django_dhara.stats import History, Point, Tally
+from django_dhara.stats import RANGES, History, Point, Tally
+from django_dhara.stats.aggregates import sum_tallies
 
 PERCENTILES = (("p50", 0.5), ("p95", 0.95))
 #: A chart has at least this many intervals, if its range does.
@@ -41,6 +42,14 @@ def build_charts(past: History) -> list[Chart]:
         chart("latency", _("Queue latency"), _("time that due tasks wait for a worker"), Tally.latency),
         chart("run-time", _("Run time"), _("of finished runs"), Tally.run_time),
     ]
+
+
+def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
+    """Return the charts for the last hour, or an empty list if there is no data."""
+    if not points:
+        return []
+    total = sum_tallies(point.tally for point in points)
+    return build_charts(trim_start(History(RANGES["1h"], now, list(points), {("", ""): total}, {})))
 
 
 def _throughput_chart(history: History, labels: Sequence[str]) -> Chart:

@@ -17,8 +17,10 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_dhara import stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
+from django_dhara.admin.drawing.sparkline import draw_sparkline
 from django_dhara.admin.lists import MemoryList
-from django_dhara.admin.queue_pages import changes, history, queue_data
+from django_dhara.admin.overview_page import graphs
+from django_dhara.admin.queue_pages import changes, queue_data
 from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import NamedAdmin
 from django_dhara.admin.registration import replace_stand_in
@@ -82,7 +84,7 @@ class QueueAdmin(NamedAdmin):
             "title": visible(row.queue),
             "database": queues.database,
             "queue": self._format_queue(request, queues, row),
-            "charts": history.last_hour_charts(row.points, queues.now),
+            "charts": graphs.last_hour_charts(row.points, queues.now),
             "hatch": HATCH,
             "functions": self._function_rows(queues, row),
             "is_slow": queues.slow,
@@ -259,7 +261,10 @@ class FormattedQueue:
 
     @property
     def sparkline(self) -> SafeString:
-        return history.hourly_sparkline(self.row.points)
+        label = _("Runs per minute over the last hour. Failed runs are shown below the axis.")
+        return draw_sparkline(
+            [(each.tally.runs - each.tally.failed, each.tally.failed) for each in self.row.points], label
+        )
 
 
 def _format_percentiles(

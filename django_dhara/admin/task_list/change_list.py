@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.utils import quote
 from django.db.models import Exists, OuterRef, QuerySet
 from django.db.models.functions import Left
 from django.http import HttpRequest
@@ -22,16 +23,18 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara import search
 from django_dhara.access import reasons, redaction
-from django_dhara.admin import databases
+from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.limit_pages.limit_text import describe_outage
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.objects import load_objects
+from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.operations import CANCEL, RETRY, VERBS
 from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import (
+    NAME_LENGTH,
     attempts_allowed,
     attempts_used,
     badge_state,
@@ -51,7 +54,8 @@ from django_dhara.admin.text import (
 from django_dhara.database import sql
 from django_dhara.flows.explain import find_dead_upstreams
 from django_dhara.humanize import format_short_time
-from django_dhara.models import Attempt, Step, Task
+from django_dhara.models import Attempt, Queue, Step, Task
+from django_dhara.operate import fleet
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State, StepKind
 from django_dhara.steps.waiting import Wait, waits_of
 from django_dhara.tasks.sensitive import find_secrets
@@ -59,8 +63,8 @@ from django_dhara.tasks.sensitive import find_secrets
 #: The number of tasks per page, and the maximum lengths at which error messages and queue names are displayed.
 TASKS_PER_PAGE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
 
-#: The number of model instances that a row shows by name.
-MAX_ROW_OBJECTS = 2
+#: The number of model instances that a row shows by name, and of paused queues that are named above the list.
+MAX_ROW_OBJECTS, MAX_PAUSED_QUEUES = 2, 5
 
 #: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
@@ -263,6 +267,28 @@ class TaskChangeList(BoundedChangeList):
         if "cursor" in self.request.GET:
             text = _("Searched the next %(rows)s tasks, going back to %(until)s.")
         return text % {"rows": format_number(scanned_range.rows), "until": exact_time(scanned_range.until)}
+
+    @property
+    def paused(self) -> dict[str, Any]:
+        """The paused queues that are relevant to the search."""
+        can_match_queued = any(self._can_match("state", state) for state in QUEUED)
+        pauses = fleet.paused_queues(self.alias) if can_match_queued else []
+        pauses = [pause for pause in pauses if self._can_match("queue", pause.queue)]
+        named = {make_key(pause.backend, pause.queue): pause for pause in pauses[:MAX_PAUSED_QUEUES]}
+        authors = audit.find_authors(Queue, [(key, pause.since) for key, pause in named.items()])
+        rows = [
+            (
+                format_name(pause.queue, NAME_LENGTH),
+                links.admin_url(self.model_admin.admin_site.name, "queue_change", quote(key)),
+                audit.format_pause(pause.since, pause.now, authors.get(key, "")),
+            )
+            for key, pause in named.items()
+        ]
+        return {"queues": rows, "more": pauses[MAX_PAUSED_QUEUES:]}
+
+    def _can_match(self, field: str, value: str) -> bool:
+        """Whether the search could match a task that has this value in this field."""
+        return all(value.lower() in map(str.lower, term.texts) for term in self.asked.of(field))
 
     @property
     def rows(self) -> Iterator[Row]:

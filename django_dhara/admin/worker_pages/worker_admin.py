@@ -19,7 +19,7 @@ from django_dhara.admin import audit, databases, links
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import DatabaseFilter, Filter, column
-from django_dhara.admin.queue_pages import history
+from django_dhara.admin.overview_page import graphs
 from django_dhara.admin.readonly import DetailAdmin
 from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.text import age_html, relative_time_html, with_note, worker_name
@@ -171,7 +171,7 @@ class WorkerAdmin(DetailAdmin):
             "runs": self._running_task_items(worker),
             "all_runs": self._running_tasks_url(worker) if worker.running[MAX_TASKS_ON_PAGE - 1 :] else "",
             # Only the throughput chart is shown, because the statistics for a single worker include no durations.
-            "charts": history.last_hour_charts(last_hour, worker.now)[:1],
+            "charts": graphs.last_hour_charts(last_hour, worker.now)[:1],
             "hatch": HATCH,
             "now": worker.now,
             "commands": [*_command_rows(commands, worker, is_present=is_present)],
