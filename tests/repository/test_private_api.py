@@ -808,7 +808,7 @@ def test_a_change_list_can_be_subclassed(rf, admin_user):
     "Django",
     "django.contrib.admin.utils.label_for_field django.contrib.admin.utils.lookup_field "
     "django.contrib.admin.utils.quote django.contrib.admin.utils.unquote",
-    "admin/* templatetags/dhara_fleet.py",
+    "admin/*",
 )
 def test_the_admins_functions_for_cells_and_keys():
     """The pages have their own templates, but show values and build URLs as the admin does."""
