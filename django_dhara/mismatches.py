@@ -130,7 +130,7 @@ _HAS_TABLE = "/* dhara:compare_tables */ SELECT to_regclass(%(table)s) IS NOT NU
 def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
     """Find the tasks and schedules that this code cannot run. `execute` must limit each query to `QUERY_SECONDS`.
 
-    A deploy calls this before it migrates, so the queries use only columns that the previous release has.
+    A deploy calls this before it migrates, so the queries use only the columns of table format 6.
 
     Args:
         backends: all of the project's backends, to also find the calls of other aliases. Do that once per database.

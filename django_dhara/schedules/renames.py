@@ -1,8 +1,8 @@
 """Prevents duplicate schedules when a function that declares a schedule is renamed with `aliases=`.
 
 The schedule's name contains the function's name, so the schedule's row has to be renamed too. The row keeps its next
-slot, its paused state and its history. If a worker of the old release starts later, it recreates the old row. New
-workers merge the two rows before running either schedule, so each slot still enqueues only one task.
+slot, its paused state and its history. If a worker that still has the old name starts later, it recreates the old row.
+New workers merge the two rows before running either schedule, so each slot still enqueues only one task.
 """
 
 from __future__ import annotations

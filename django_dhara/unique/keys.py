@@ -149,7 +149,7 @@ def find(
 
 #: Keys are written in sorted order, so that two transactions with overlapping keys do not deadlock. If several tasks
 #: with the same key meet the condition, the first one gets the key. `assignment_parameters` returns the parameters.
-#: Only the web processes of earlier releases read `patience`.
+#: Only the code for table formats 2 to 6 reads `patience`, in web processes that still run during a deploy.
 TAKE_KEYS = f"""
 INSERT INTO dhara_unique AS known (key, task_id, patience, expires_at)
 SELECT DISTINCT ON (key) key, task_id, {MAX_WAIT_SECONDS},

@@ -23,7 +23,7 @@ from psycopg.types.json import Json
 
 from django_dhara.conf import Options
 from example_project.localdb.place import PROJECT
-from tests.support.children import freeze
+from tests.support.children import descendants_of, freeze
 from tests.support.launcher import Launchers
 from tests.support.polling import NEVER, TIMEOUT, exit_code, until
 
@@ -285,7 +285,11 @@ class Crew:
         """Kill what is left, and print what was written: pytest shows it when the test has failed."""
         for process in self._processes:
             process.save_coverage()
+            descendants = descendants_of(process.pid) if process.lives else []
             process.kill()
+            for pid in descendants:  # in their own sessions, they would go on writing while the next test runs
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
             print(f"--- {process.popen.args}, exit code {process.popen.returncode}:\n{process.log}")
         if self.database.connection.closed:
             return  # the test has stopped the server, so no sessions are left

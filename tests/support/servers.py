@@ -27,6 +27,7 @@ from tests.support.processes import Crew, Database, Proxy
 def database(transactional_db):
     """The test's database, through a session of its own."""
     database = Database(**processes.test_database())
+    database.connection.execute("DELETE FROM app_effect")  # a killed worker's orphan may have outlasted its test
     yield database
     database.close()
 
