@@ -40,6 +40,11 @@ class Command(BaseCommand):
     #: False in commands that run the project's code, where the error may come from the project's own queries.
     tells_outages = True
 
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        use_one_line_errors(parser)
+        return parser
+
     def execute(self, *args: Any, **options: Any) -> str | None:
         try:
             with _exit_on_broken_pipe(), database_errors.as_command_errors() if self.tells_outages else nullcontext():
@@ -126,6 +131,7 @@ def add(
         try:
             options["default"] = read(value)
         except argparse.ArgumentTypeError as error:
+            use_one_line_errors(parser)  # the parser is still being built
             parser.error(f"environment variable {variable}: {error}")
     if options.get("action", OneList) is OneList:
         options["type"] = read

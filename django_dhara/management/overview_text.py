@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from textwrap import wrap
 from typing import NamedTuple
 
+from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_dhara import stats
@@ -45,6 +46,13 @@ class Line(NamedTuple):
 
     text: str
     kind: str = ""
+
+
+def format_title(backend: str, overview: Overview) -> str:
+    """Format the overview's title line, which shows the backend, the period and the current time."""
+    now = timezone.localtime(overview.now) if timezone.is_aware(overview.now) else overview.now
+    period = _("in %s") % stats.describe_range(overview.range)
+    return f"dhara {backend}  {period}  {now:%Y-%m-%d %H:%M:%S}"
 
 
 def format_overview(overview: Overview, title: str, *, width: int, height: int | None = None) -> list[Line]:
@@ -180,15 +188,9 @@ def _queue_table(overview: Overview) -> list[str]:
 
 def _function_table(overview: Overview) -> list[str]:
     run_stats = overview.past.functions if overview.past else {}
-    rows = [
-        [truncate_name(function), *_run_stat_cells(run_stats[function], overview)]
-        for function in _sort_by_runs(run_stats)
-    ]
+    functions = sorted(run_stats, key=lambda name: (-run_stats[name].runs, name))
+    rows = [[truncate_name(function), *_run_stat_cells(run_stats[function], overview)] for function in functions]
     return _format_table((_("FUNCTION"), *_run_stat_headers()), rows)
-
-
-def _sort_by_runs(run_stats: dict[str, Tally]) -> list[str]:
-    return sorted(run_stats, key=lambda name: (-run_stats[name].runs, name))
 
 
 def _run_stat_headers() -> tuple[str, ...]:

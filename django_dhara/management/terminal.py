@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import select
-import shutil
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -60,10 +59,6 @@ class Terminal:
         """Redraw the screen with these lines. They are sent in a single write to avoid flicker."""
         rows = "\r\n".join(f"{self._apply_style(line)}\x1b[K" for line in lines)
         self._write(f"\x1b[H{rows}\x1b[J")
-
-    def size(self) -> tuple[int, int]:
-        """Return the terminal's width and height in cells."""
-        return shutil.get_terminal_size((80, 24))
 
     def read_key(self, seconds: float) -> str:
         """Wait up to `seconds` for a key press and return it. Return "" on timeout or if the window was resized."""

@@ -36,7 +36,6 @@ CAPACITY_KEYS = capacity.SLOT_KEYS | {
 
 
 def add_flags(parser: CommandParser) -> None:
-    flags.use_one_line_errors(parser)
     _add_selection(parser)
     _add_capacity(parser)
     for option, (flag, help_text) in _OPTION_FLAGS.items():

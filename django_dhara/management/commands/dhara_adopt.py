@@ -37,7 +37,6 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         parser.add_argument("--tasks", choices=("cancel", "keep"), help="What to do with all unfinished work.")
         parser.add_argument("--schedules", choices=("pause", "keep"), help="What to do with all schedules.")
         parser.add_argument("--database", metavar="ALIAS", help="Adopt only this database. Default: all with a queue.")

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandError
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
@@ -21,9 +21,6 @@ class Command(flags.Command):
         "Send a test alert by mail, to the webhook and to the receivers of the signal, and request the heartbeat URL. "
         "Exit code: 0 if all that are configured have worked, 1 otherwise."
     )
-
-    def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         registry.discover()  # the modules with tasks may connect receivers

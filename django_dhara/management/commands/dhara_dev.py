@@ -25,7 +25,6 @@ class Command(flags.Command):
     _is_own_process = False
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         parser.add_argument("addrport", nargs="?", help="Port number, or address:port.")
         parser.add_argument("--noreload", action="store_true", help="Do not restart either process when code changes.")
 
@@ -61,6 +60,7 @@ def _check_worker_args(args: list[str]) -> None:
     """Report an invalid value or a backend that has no workers, before anything has started."""
     parser = CommandParser(prog="dhara_worker", add_help=False, called_from_command_line=True)
     worker_flags.add_flags(parser)
+    flags.use_one_line_errors(parser)
     given = parser.parse_known_args(args)[0].backend
     for alias in [given] if given in task_backends.settings else given.split(","):
         try:

@@ -27,7 +27,6 @@ class Command(flags.Command):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--backend", "DHARA_BACKEND", "Examine only this alias in TASKS. Default: all.",
             default="", metavar="ALIAS",

@@ -25,7 +25,6 @@ class Command(flags.Command):
     requires_system_checks = ()  # a health probe must be fast, and system checks already run during deployment
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--backend", "DHARA_BACKEND", "Check only this alias in TASKS. Default: all.",
             default="", metavar="ALIAS",

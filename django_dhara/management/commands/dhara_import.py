@@ -27,7 +27,6 @@ class Command(flags.Command):
     help = "Move waiting tasks and schedules from another task queue to Dhara. Without --apply, this is a dry run."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         parser.add_argument("source", type=flags.one_of(*SOURCES), help=f"One of {', '.join(SOURCES)}.")
         flags.add_backend(parser)
         parser.add_argument("--apply", action="store_true", help="Perform the move, in one transaction.")

@@ -34,7 +34,6 @@ class Command(flags.Command):
     tells_outages = False
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         parser.add_argument("app_label", nargs="?", help="Migrate only this app and its dependencies.")
         parser.add_argument(
             "migration_name", nargs="?", help="Migrate to this migration, forwards or backwards; `zero` unapplies all."

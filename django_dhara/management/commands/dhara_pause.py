@@ -51,7 +51,6 @@ class Command(flags.Command):
         parser.add_argument("--until", type=_parse_end, metavar="END", help=until_help)
 
     def add_subjects(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         parser.add_argument(
             "queues", nargs="*", default=[], type=flags.parse_name, metavar="QUEUE", help="Name of a queue."
         )

@@ -25,7 +25,6 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         for category in _RETENTION:
             description = (

@@ -26,7 +26,6 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         flags.add_switch(
             parser, "--once", "DHARA_ONCE", "Run once and exit. After an outage, it first waits one lease period."

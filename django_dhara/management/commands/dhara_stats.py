@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import argparse
 import json
 import shutil
 from typing import Any
@@ -9,7 +10,7 @@ from django.core.serializers.json import DjangoJSONEncoder
 
 from django_dhara import stats
 from django_dhara.backend import DharaBackend
-from django_dhara.management import flags, overview_command, overview_text
+from django_dhara.management import flags, overview_text
 
 
 class Command(flags.Command):
@@ -19,9 +20,8 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
-        overview_command.add_range(parser, default="1h")
+        add_range(parser, default="1h")
         flags.add(
             parser, "--format", "DHARA_FORMAT", "Output format: text or json.",
             read=flags.one_of("text", "json"), default="text", metavar="FORMAT",
@@ -38,7 +38,19 @@ class Command(flags.Command):
     def _print(self, backend: DharaBackend, range_: stats.Range) -> None:
         overview = stats.overview(backend.settings.database, backend.alias, range_)
         width, _ = shutil.get_terminal_size((100, 24))
-        for line in overview_text.format_overview(
-            overview, overview_command.format_title(backend.alias, overview), width=width
-        ):
+        title = overview_text.format_title(backend.alias, overview)
+        for line in overview_text.format_overview(overview, title, width=width):
             self.stdout.write(line.text)
+
+
+def add_range(parser: CommandParser, *, default: str) -> None:
+    """Add the --range option."""
+    names = ", ".join(stats.RANGES)
+    help_text = f"Period to show: {names}. Default: {default}."
+    flags.add(parser, "--range", "DHARA_RANGE", help_text, read=_parse_range, default=default, metavar="RANGE")
+
+
+def _parse_range(raw: str) -> stats.Range:
+    if raw not in stats.RANGES:
+        raise argparse.ArgumentTypeError(f"must be one of {', '.join(stats.RANGES)}, not {raw!r}")
+    return stats.RANGES[raw]

@@ -20,7 +20,6 @@ class Command(flags.Command):
     help = "Create, list and revoke bearer tokens for the HTTP API. A token is shown once; only its hash is stored."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         subparsers = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
         create_parser = subparsers.add_parser("create", help="Create a token and print it.")
         flags.use_one_line_errors(create_parser)

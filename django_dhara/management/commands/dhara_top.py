@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import shutil
 import sys
 from contextlib import suppress
 from time import monotonic
@@ -9,7 +10,8 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_dhara import stats
-from django_dhara.management import database_errors, flags, overview_command, overview_text
+from django_dhara.management import database_errors, flags, overview_text
+from django_dhara.management.commands.dhara_stats import add_range
 from django_dhara.management.overview_text import Line
 from django_dhara.management.terminal import Terminal
 from django_dhara.stats import Overview
@@ -22,9 +24,8 @@ class Command(flags.Command):
     help = "Show a live view of the queue, updated every 2 seconds. Press q or Ctrl-C to quit, r to change the period."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
-        overview_command.add_range(parser, default="5m")
+        add_range(parser, default="5m")
 
     def handle(self, *args: Any, **options: Any) -> None:
         self.require_posix()
@@ -52,7 +53,7 @@ class _View:
             if monotonic() >= due_at:
                 self._update()
                 due_at = monotonic() + REFRESH_SECONDS
-            terminal.draw(self._lines(*terminal.size()))
+            terminal.draw(self._lines(*shutil.get_terminal_size()))
             match terminal.read_key(max(due_at - monotonic(), 0)):
                 case "q" | "Q" | "\x04":
                     return
@@ -74,7 +75,7 @@ class _View:
         error_lines = [Line(overview_text.truncate(self._error_message, width), "error")] if self._error_message else []
         if self._overview is None:
             return error_lines
-        title = f"{overview_command.format_title(self._backend, self._overview)}  {overview_command.KEY_HELP}"
+        title = f"{overview_text.format_title(self._backend, self._overview)}  q quits, r range"
         first_line, *other_lines = overview_text.format_overview(
             self._overview, title, width=width, height=height - len(error_lines)
         )
