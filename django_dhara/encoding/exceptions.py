@@ -236,13 +236,9 @@ class Rebuilder:
 
     def _stand_in(self, original: str, path: str) -> type | None:
         if (original, path) not in self._stand_ins:
-            module, _, name = original.partition(":")
-            members = {"__module__": module, "__qualname__": name, "__str__": _stored_message}
+            name = original.partition(":")[2].rpartition(".")[2]
             bases = (found,) if is_exception_class(found := _look_up(path)) else self._search(path)
-            try:
-                self._stand_ins[original, path] = type(name.rpartition(".")[2], bases, members)
-            except Exception:  # noqa: BLE001 - the class cannot be extended, so the caller tries its base class
-                self._stand_ins[original, path] = None
+            self._stand_ins[original, path] = _create_stand_in(name, original, bases)
         return self._stand_ins[original, path]
 
 
@@ -255,18 +251,19 @@ def rewrite(error: BaseException, change: Callable[[Any], Any]) -> BaseException
     copy = _create(cls, attributes)
     if copy is None or change(message := message_of(copy)) != message:
         message = change(message_of(error))
-        members = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__str__": _stored_message}
         attributes |= {"args": (message,), "_dhara_message": message}
-        copies = (_create(_extend(cls.__name__, base, members), attributes) for base in cls.__mro__)
+        copies = (_create(_create_stand_in(cls.__name__, _path(cls), (base,)), attributes) for base in cls.__mro__)
         copy = next((each for each in copies if each is not None), Exception(message))
     for member in (vars(BaseException)[name] for name in ("__traceback__", "__suppress_context__")):
         member.__set__(copy, member.__get__(error))
     return copy
 
 
-def _extend(name: str, base: type, members: dict[str, Any]) -> type | None:
+def _create_stand_in(name: str, path: str, bases: tuple[type, ...]) -> type | None:
+    module, _, qualname = path.partition(":")
+    members = {"__module__": module, "__qualname__": qualname, "__str__": _stored_message}
     with suppress(Exception):  # the class cannot be extended, so the caller tries its base class
-        return type(name, (base,), members)
+        return type(name, bases, members)
     return None
 
 

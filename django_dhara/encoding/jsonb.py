@@ -25,27 +25,6 @@ from typing import Any
 
 from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 
-__all__ = [
-    "LEAVES",
-    "MAX_DEPTH",
-    "MAX_DIGITS",
-    "SCALARS",
-    "UNSTORABLE_CHARACTERS",
-    "Refused",
-    "Walk",
-    "base_value",
-    "class_name",
-    "compact",
-    "expand_floats",
-    "fitting",
-    "key_path",
-    "normalise_leaf",
-    "normalised",
-    "scalar",
-    "storable",
-    "unsupported",
-]
-
 #: The maximum nesting depth of lists and objects, counted from the argument list. PostgreSQL can parse about 10,000
 #: levels with its default stack size. Python 3.11's json module fails near the recursion limit of 1,000, and the
 #: caller's frames count toward that limit.
@@ -234,12 +213,7 @@ def _str(value: str, walk: Walk, depth: int) -> str:
     walk.left -= len(value)
     if walk.left < 0:
         walk.charge(0)
-    return value if value.isascii() and "\0" not in value else _non_ascii_str(value)
-
-
-def _non_ascii_str(value: str) -> str:
-    match = UNSTORABLE_CHARACTERS.search(value)
-    if match is None:
+    if (value.isascii() and "\0" not in value) or not (match := UNSTORABLE_CHARACTERS.search(value)):
         return value
     character = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
     reason = f"found {character} at index {match.start()}, which PostgreSQL cannot store; remove it or use base64"
@@ -247,10 +221,8 @@ def _non_ascii_str(value: str) -> str:
 
 
 def _int(value: int, walk: Walk, depth: int) -> int:
-    return value if -0x8000000000000000 <= value < 0x8000000000000000 else _big_int(value, walk)
-
-
-def _big_int(value: int, walk: Walk) -> int:
+    if -0x8000000000000000 <= value < 0x8000000000000000:
+        return value
     # Rule out huge integers first, because str() takes quadratic time. Each decimal digit needs fewer than four bits.
     if value.bit_length() < 4 * MAX_DIGITS:
         with suppress(ValueError):  # this process may be configured with a lower digit limit
@@ -262,10 +234,8 @@ def _big_int(value: int, walk: Walk) -> int:
 
 
 def _float(value: float, walk: Walk, depth: int) -> Any:
-    return value if 0.0 < value < 1e16 or -1e16 < value < 0.0 else _special_float(value, walk)
-
-
-def _special_float(value: float, walk: Walk) -> float:
+    if 0.0 < value < 1e16 or -1e16 < value < 0.0:
+        return value
     if not isfinite(value):
         raise Refused(f"{value} (float) is not valid in JSON; use None or a str instead")
     if value:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, fields
 from datetime import date, datetime, time, timezone
 from decimal import Decimal
@@ -535,16 +535,15 @@ def plain_key(instance: Any, field: Any) -> Any:
 
 
 def _classes_of_kind(kind: str, annotation: Annotation) -> list[type]:
-    try:  # entering a context manager would take longer than the call
+    try:
         return classes_of_kind(kind, annotation)
     except UnresolvedAnnotation as error:
         raise Refused(str(error), PayloadTypeError) from error
 
 
-@contextmanager
-def _refusing_undefined_names() -> Iterator[None]:
+def _require_defined_names(annotation: Annotation) -> None:
     try:
-        yield
+        _ = annotation.classes
     except UnresolvedAnnotation as error:
         raise Refused(str(error), PayloadTypeError) from error
 
@@ -555,8 +554,7 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
         return ONE_OF_SEVERAL + cls.__qualname__
     allowed = _classes_of_kind(kind, annotation)
     if cls not in allowed:
-        with _refusing_undefined_names():  # one of them may be this class
-            _ = annotation.classes
+        _require_defined_names(annotation)  # an undefined name may stand for this class
         return None
     if sum(other.__qualname__ == cls.__qualname__ for other in allowed) > 1:
         reason = f"the annotation of {annotation.label} has two classes called {cls.__qualname__}; rename one of them"
@@ -565,8 +563,8 @@ def _find_class(kind: str, cls: type, annotation: Annotation) -> str | None:
 
 
 def _not_annotated(cls: type, annotation: Annotation, alternative: str) -> Refused:
-    with _refusing_undefined_names():
-        others = [other for other in annotation.classes if kind_of(other) and other is not Model]
+    _require_defined_names(annotation)
+    others = [other for other in annotation.classes if kind_of(other) and other is not Model]
     if expected := " or ".join(map(class_name, others)):
         remedy = f"pass the expected type, add {cls.__qualname__} to the annotation, or use {alternative}"
         return Refused(f"expected {expected} for {annotation.label}, not {class_name(cls)}; {remedy}", PayloadTypeError)
