@@ -12,31 +12,9 @@ from unicodedata import category
 
 from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, expand_floats, fitting, normalised, scalar
 from django_dhara.encoding.notes import in_order
-from django_dhara.encoding.tracebacks import clean_text, describe_exception, message_of
+from django_dhara.encoding.tracebacks import clean_text, message_of
 from django_dhara.errors import PayloadError, PayloadTypeError
 from django_dhara.states import STORED_AS_NULL
-
-__all__ = [
-    "MAX_DEPTH",
-    "Encoded",
-    "Types",
-    "canonical_hash",
-    "check_text",
-    "clean_text",
-    "decode",
-    "describe_exception",
-    "encode",
-    "encode_metadata",
-    "encode_scalars",
-    "encode_value",
-    "from_plain",
-    "is_too_deep",
-    "is_typed",
-    "plain",
-    "read",
-    "types_of",
-    "without_types",
-]
 
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
@@ -212,7 +190,7 @@ def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
 
 def not_stored_warning(error: BaseException) -> str:
     """Return the warning for a return value that could not be stored because of `error`."""
-    return _one_line(STORED_AS_NULL + message_of(error))
+    return plain(" ".join(clean_text(STORED_AS_NULL + message_of(error), max_bytes=1000).split()))
 
 
 def plain(text: object) -> str:
@@ -293,7 +271,3 @@ def is_too_deep(text: str, values: list[Any]) -> bool:
             for item in (each.values() if type(each) is dict else each)
         ]
     return any(type(each) in (list, dict) for each in values)
-
-
-def _one_line(text: str) -> str:
-    return plain(" ".join(clean_text(text, max_bytes=1000).split()))

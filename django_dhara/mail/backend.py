@@ -22,7 +22,7 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
 from django_dhara.encoding import private
-from django_dhara.encoding.payload import clean_text
+from django_dhara.encoding.tracebacks import clean_text
 from django_dhara.errors import PayloadTooLarge, ShardError
 from django_dhara.logs.effects import untracked
 from django_dhara.mail import content, options

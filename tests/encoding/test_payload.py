@@ -21,18 +21,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_dhara.encoding.calls import encode_return_value
+from django_dhara.encoding.jsonb import MAX_DEPTH
 from django_dhara.encoding.payload import (
-    MAX_DEPTH,
     Encoded,
     canonical_hash,
     check_text,
-    clean_text,
     decode,
-    describe_exception,
     encode,
     encode_metadata,
     encode_value,
 )
+from django_dhara.encoding.tracebacks import clean_text, describe_exception
 from django_dhara.errors import DharaError, PayloadError, PayloadTooLarge, PayloadTypeError
 
 pytestmark = pytest.mark.oldest

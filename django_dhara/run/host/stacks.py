@@ -14,7 +14,7 @@ from itertools import islice
 from types import FrameType, TracebackType
 from typing import Any
 
-from django_dhara.encoding.payload import clean_text
+from django_dhara.encoding.tracebacks import clean_text
 from django_dhara.run.host import background
 
 #: The maximum number of frames in a stack (the innermost are kept), and the maximum size of its text.
