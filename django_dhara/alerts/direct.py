@@ -13,7 +13,7 @@ from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.conf import project
 from django_dhara.humanize import isolate_name
 from django_dhara.stats.catalog import UNHEALTHY
-from django_dhara.stats.problems import describe_unhealthy
+from django_dhara.stats.problems.servers import describe_unhealthy
 from django_dhara.telemetry import log_lines
 
 

@@ -2,36 +2,32 @@
 
 Each query runs in its own read-only transaction, with a statement timeout of two seconds and a lock timeout of half a
 second, so that the doctor does not overload a server that is already struggling.
-
-Waiting tasks and workers are read with the SQL of `stats/current.py`. Unlike the overview, the doctor reads only the
-first task of each queue and priority instead of counting the tasks. A draining worker counts as alive, but not as
-serving any queue.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import psycopg
+from django.db import DatabaseError
 from psycopg.rows import RowFactory, namedtuple_row, tuple_row
 
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
 from django_dhara.database import schema
-from django_dhara.database.session import Session
-from django_dhara.operate import fleet
-from django_dhara.stats import current, rules
-from django_dhara.stats.survey import LANES_CTE
+from django_dhara.database.session import Busy, Session
+from django_dhara.stats import current
 
 #: The `statement_timeout` and `lock_timeout` for each query, in milliseconds.
 STATEMENT_MS, LOCK_MS = 2000, 500
 #: Seconds after which the client gives up on a query, in case the server is unreachable.
 DEADLINE_SECONDS = 5.0
-#: The maximum number of rows that a query returns.
-MAX_ROWS = 10_000
+
+_Result = TypeVar("_Result")
 
 _SET_QUERY_LIMITS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
     set_config('lock_timeout', '{LOCK_MS}', true), set_config('transaction_read_only', 'on', true),
@@ -62,8 +58,8 @@ class Limits:
     #: The maximum transaction ID age of a table, which vacuum normally keeps low. At an age of 2.1 billion, the server
     #: stops accepting writes.
     xid_age: float = 5e8
-    #: The maximum age of a snapshot held by a standby or a replication slot. It is measured in transactions, because
-    #: PostgreSQL does not record when the snapshot was taken.
+    #: The maximum age of a snapshot whose start time is unknown, in transactions. Standbys, replication slots and
+    #: hidden sessions hold such snapshots.
     xmin_age: float = current.HELD_TRANSACTIONS
     #: The fraction of the notification queue that may be used.
     notify_share: float = 0.1
@@ -88,6 +84,21 @@ class DatabaseContext:
     def __init__(self, database: str, backends: Sequence[DharaBackend], limits: Limits) -> None:
         self.database, self.backends, self.limits = database, backends, limits
         self.session = Session(database, "dhara doctor", deadline_seconds=DEADLINE_SECONDS)
+        #: The name and the error of each check that has failed, until they are reported.
+        self.failures: list[tuple[str, str]] = []
+
+    def attempt(self, name: str, read: Callable[[], _Result]) -> _Result | None:
+        """Return the result of `read`. If one of its queries fails, add that to `failures` and return None.
+
+        Raises:
+            Disconnected: the connection to the server is lost.
+        """
+        self.session.open()
+        try:
+            return read()
+        except (psycopg.Error, Busy, DatabaseError) as error:
+            self.failures.append((name, " ".join(str(error).split())))
+            return None
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
         """Run a query with time limits, and return its rows as named tuples.
@@ -97,15 +108,19 @@ class DatabaseContext:
         """
         return self.execute(statement, parameters, namedtuple_row)
 
-    def execute(self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row) -> list[Any]:
+    def execute(
+        self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row, **settings: str
+    ) -> list[Any]:
         """Run a query as `rows()` does, but with the signature of the `Execute` protocol.
 
-        `form` is the psycopg row factory.
+        `form` is the psycopg row factory, and `settings` are PostgreSQL settings for this query.
         """
         raw = self.session.raw
         try:
             with raw.transaction():
                 raw.execute(_SET_QUERY_LIMITS, prepare=False)
+                for setting in settings.items():
+                    raw.execute("SELECT set_config(%s, %s, true)", setting, prepare=False)
                 with raw.cursor(row_factory=form) as cursor:
                     return cursor.execute(statement, parameters, prepare=False).fetchall()
         except psycopg.Error as error:
@@ -165,65 +180,15 @@ class BackendContext:
         return f"""(SELECT minute AS start, {columns} FROM dhara_minute
                     UNION ALL SELECT start, {columns} FROM dhara_quarter) AS aggregate"""
 
-    @cached_property
-    def lanes(self) -> list[Any]:
-        """One row for each combination of queue and priority (a "lane") that has waiting tasks.
-
-        The `seconds` column is the time since the first task became due. Tasks whose worker died are not included.
-        """
-        return self.rows(f"""WITH RECURSIVE {LANES_CTE}
-            SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
-            FROM lane LIMIT {MAX_ROWS}""")
+    @property
+    def now(self) -> datetime:
+        return current.read_time(self.db.execute)
 
     @cached_property
-    def ready_queues(self) -> dict[str, float]:
-        """A mapping from each queue that has ready tasks to the number of seconds that its oldest task has waited."""
-        waits: dict[str, float] = {}
-        for row in self.lanes:
-            if row.seconds > 0:
-                waits[row.queue] = max(row.seconds, waits.get(row.queue, 0.0))
-        return waits
-
-    def late_queues(self, *, are_served: bool) -> dict[str, float]:
-        """Return the unpaused queues whose oldest ready task has waited too long, mapped to the wait in seconds."""
-        limit = self.limits.ready_seconds
-        return {
-            queue: seconds for queue, seconds in sorted(self.ready_queues.items())
-            if queue not in self.paused and are_served == self.serves(queue)
-            and (rules.queue_problem(seconds, is_served=are_served) if limit is None else seconds > limit)
-        }  # fmt: skip
-
-    def serves(self, queue: str) -> bool:
-        """Return whether any worker claims tasks from this queue."""
-        return any(fleet.serves_queue(queue, worker.queues, worker.exclude) for worker in self.claiming)
-
-    @cached_property
-    def paused(self) -> dict[str, float]:
-        """A mapping from each paused queue to the number of seconds it has been paused."""
-        rows = self.rows(f"""
-            SELECT name, extract(epoch FROM statement_timestamp() - paused_at)::float8 AS seconds
-            FROM ({current.PAUSED_QUEUES}) AS queue""")
-        return {row.name: row.seconds for row in rows}
-
-    @cached_property
-    def workers(self) -> list[Any]:
-        """The running and late workers, and those lost within the last hour.
-
-        The column `silent` is the number of seconds since the worker's last heartbeat.
-        """
-        return self.rows(f"""
-            SELECT id, name, host, version, lease_seconds, concurrency,
-                   ARRAY(SELECT jsonb_array_elements_text(queues)) AS queues,
-                   ARRAY(SELECT jsonb_array_elements_text(exclude_queues)) AS exclude,
-                   extract(epoch FROM statement_timestamp() - heartbeat_at)::float8 AS silent,
-                   extract(epoch FROM statement_timestamp() - started_at)::float8 AS age, status
-            FROM ({current.REPORTED_WORKERS} LIMIT {MAX_ROWS}) AS worker""")
+    def workers(self) -> list[current.WorkerInfo]:
+        """The running and late workers, and those lost within the last hour. Their tasks are not counted."""
+        return current.read_workers(self.db.execute, self.alias, {})
 
     @property
-    def alive(self) -> list[Any]:
-        return [worker for worker in self.workers if worker.status in ("alive", "draining")]
-
-    @property
-    def claiming(self) -> list[Any]:
-        """The live workers that accept new tasks, i.e. those that are not draining."""
-        return [worker for worker in self.alive if worker.status == "alive"]
+    def alive(self) -> list[current.WorkerInfo]:
+        return [worker for worker in self.workers if worker.lives]

@@ -27,19 +27,23 @@ class FindingType:
         why: the consequences of the problem.
         remedy: what to do. A line that ends with a period or a colon is prose; any other line is part of a command.
             Placeholders in braces are filled in from the finding's details.
+        kinds: the ids of the overview's problems that it stands for, if any; see `overview.py`.
+        cause: the cause that those problems must have, if it matters.
     """
 
     id: str
     severity: Severity
     title: str
     why: str
-    remedy: str
+    remedy: str = ""
+    kinds: tuple[str, ...] = ()
+    cause: str = ""
 
     def finding(self, what: str, **details: Any) -> Finding:
         """Create a finding for this problem.
 
         Args:
-            what: the specific observation, including any measured value. It is printed after the title and a colon.
+            what: the specific observation, including any measured value. See `Finding.headline`.
             details: values that fill in the remedy. They also appear in the machine-readable output.
         """
         return Finding(self.id, self.severity, self.title, what, self.why, self.remedy.format(**details), details)
@@ -58,6 +62,12 @@ class Finding:
     details: dict[str, Any] = field(default_factory=dict)
     database: str = ""
     backend: str = ""
+    #: Whether `what` makes sense without the title.
+    is_sentence: bool = False
+
+    @property
+    def headline(self) -> str:
+        return self.what if self.is_sentence else f"{self.title}: {self.what}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the finding in machine-readable form. The keys are stable across releases."""

@@ -107,51 +107,6 @@ def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
             yield WRAPAROUND_RISK.finding(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
 
 
-SNAPSHOT = FindingType(
-    "dhara.D060", Severity.WARNING,
-    "A session holds an old snapshot",
-    "Vacuum cannot remove rows that became dead after the snapshot was taken. The tables grow, and many "
-    "queries have to skip those rows.",
-    "SELECT pg_terminate_backend({pid});\n"
-    "Do this only if the session is no longer needed. Run reports and dumps on a standby.\n"
-    "To end forgotten transactions of this role automatically:\n"
-    "ALTER ROLE {role}\n"
-    "SET idle_in_transaction_session_timeout = '10min';",
-)  # fmt: skip
-_OLD_TRANSACTIONS = f"""
-SELECT *, quote_ident(owner) AS role, quote_literal(name) AS quoted,
-       extract(epoch FROM statement_timestamp() - since)::float8 AS seconds
-FROM ({current.SNAPSHOTS}) AS holder
-WHERE kind = %(kind)s AND since < statement_timestamp() - make_interval(secs => %(seconds)s)
-ORDER BY since LIMIT 3
-"""
-
-
-def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
-    for row in case.rows(_OLD_TRANSACTIONS, kind="session", seconds=case.limits.held_seconds):
-        session = f"process {row.pid} ({row.owner}, {row.name or 'no application_name'}, {row.state})"
-        age = f"{format_duration(row.seconds)} ({row.transactions:,} transactions)"
-        description = f"{session} has been in a transaction for {age}"
-        yield SNAPSHOT.finding(description, pid=row.pid, role=row.role, seconds=row.seconds)
-
-
-PREPARED = FindingType(
-    "dhara.D061", Severity.WARNING,
-    "A prepared transaction was forgotten",
-    "It keeps its snapshot and its locks until it is committed or rolled back, even across restarts. Vacuum cannot "
-    "remove rows that became dead after the snapshot was taken.",
-    "ROLLBACK PREPARED {name};\n"
-    "Use COMMIT PREPARED instead if its transaction manager decided to commit it.",
-)  # fmt: skip
-
-
-def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
-    for row in case.rows(_OLD_TRANSACTIONS, kind="prepared", seconds=case.limits.held_seconds):
-        yield PREPARED.finding(
-            f"{row.name!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted
-        )
-
-
 STANDBY = FindingType(
     "dhara.D062", Severity.WARNING,
     "A standby holds an old snapshot",

@@ -24,7 +24,7 @@ metrics take every fact and threshold that they share from this package.
     recovery.py         whether a failing function has recovered
     endings.py          how a problem has ended
     catalog.py          one record for each kind of problem
-    problems.py         the problems that need attention, most severe first
+    problems/           the problems that need attention, most severe first
     attention_items.py  the class that represents one of these problems
     overview_data.py    combines all of the above for the overview page
 
@@ -68,7 +68,9 @@ if TYPE_CHECKING:
     )
     from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
     from django_dhara.stats.overview_data import Overview, overview
-    from django_dhara.stats.problems import Facts, describe_range, find_attention_items
+    from django_dhara.stats.problems import find_attention_items
+    from django_dhara.stats.problems.facts import Facts
+    from django_dhara.stats.problems.phrases import describe_range
     from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_ending
     from django_dhara.stats.rollup import roll_up
 
@@ -126,7 +128,9 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
             "StatusCounts WorkerInfo count_by_status count_recently_dead find_snapshot_holders waiting workers",
             "histogram": "BUCKETS bucket percentile upper_bound",
             "overview_data": "Overview overview",
-            "problems": "Facts describe_range find_attention_items",
+            "problems": "find_attention_items",
+            "problems.facts": "Facts",
+            "problems.phrases": "describe_range",
             "record": "COUNTED Counts Event Recorder events_for_ending",
             "rollup": "roll_up",
         },

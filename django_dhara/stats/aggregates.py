@@ -121,7 +121,7 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
         [workers] = _read_tallies(execute, window._replace(has_quarters=False), (("worker_id",),))
         stored = summaries.Sums(window.since, window.since, {}, {})
@@ -140,12 +140,10 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
 _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
 
 
-def recent_history(alias: str, backend: str | None) -> History:
-    """Return the last five minutes by queue and function, without points and workers. See `history`."""
-    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
-        filters = {"backend": backend, "queue": None, "function": None, "worker": None}
-        window = _Window.now(execute, RANGES["5m"], filters)
-        [pairs] = _read_tallies(execute, window, (("queue", "function"),))
+def read_recent_history(execute: Execute, backend: str | None) -> History:
+    """Return the last five minutes by queue and function, without points and workers. It needs `SETTINGS`."""
+    window = _Window.now(execute, RANGES["5m"], {"backend": backend, "queue": None, "function": None, "worker": None})
+    [pairs] = _read_tallies(execute, window, (("queue", "function"),))
     return History(window.range, window.ends, [], dict(sorted(pairs.items())), {})
 
 
@@ -181,7 +179,7 @@ def series(
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
-    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),))
@@ -202,7 +200,7 @@ def totals(
 ) -> dict[str, Tally]:
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
-    with tuning.time_limit(alias, LIMIT_SECONDS, **_SETTINGS) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
         filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, filters, by_worker=by == "worker")
         [grouped_tallies] = _read_tallies(execute, window, ((column,),))
@@ -219,7 +217,7 @@ def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[
 #: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
 #: would sort rows that fit in a small hash table, cache results that are never reused, and spend longer on JIT
 #: compilation than on the query.
-_SETTINGS = {"work_mem": "64MB", "enable_memoize": "off", "max_parallel_workers_per_gather": "0", "jit": "off"}
+SETTINGS = {"work_mem": "64MB", "enable_memoize": "off", "max_parallel_workers_per_gather": "0", "jit": "off"}
 
 
 class _Window(NamedTuple):

@@ -1,10 +1,11 @@
-"""Defines `AttentionItem`, which describes a problem found by `problems.py`."""
+"""Defines `AttentionItem`, which describes a problem found by `problems/`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 Level = Literal["harm", "warning", "notice"]
 #: The highest level. The JSON of `dhara_top` contains this value.
@@ -39,3 +40,7 @@ class AttentionItem:
     is_consequence: bool = False
     #: Further search terms that select the tasks which the sentence counts.
     search: str = ""
+    #: Tells apart the items of one kind that have different remedies.
+    cause: str = ""
+    #: Further values for the doctor's remedies and its JSON.
+    details: Mapping[str, Any] = field(default_factory=dict, compare=False)

@@ -1,6 +1,7 @@
 """The catalog of problems: one record for each kind that the overview lists and that alerts announce.
 
-To add a kind, add its record here, and a check that creates its items to `problems.py`.
+To add a kind, add its record here, and a check that creates its items to `problems/`. If the doctor should
+report it too, give it an id in `doctor/overview.py`.
 """
 
 from __future__ import annotations

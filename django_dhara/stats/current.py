@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -259,11 +259,16 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     with tuning.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
-        found = survey.read(execute)
-        statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
-        rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
-        held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
-        later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
+        return read_waiting(execute, backend)
+
+
+def read_waiting(execute: sql.Execute, backend: str | None) -> list[QueueBacklog]:
+    """See `waiting()`. The statements need the settings in `USE_INDEXES`."""
+    found = survey.read(execute)
+    statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
+    rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
+    held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
+    later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
     queues = {
         row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9], oldest_function=row[10])
         for row in rows
@@ -339,6 +344,7 @@ class WorkerInfo(NamedTuple):
     status: Literal["alive", "draining", "late", "lost"]
     #: The number of tasks that the worker has claimed, including those that are waiting for a free slot.
     running: int
+    version: str = ""
 
     @property
     def lives(self) -> bool:
@@ -376,7 +382,8 @@ REPORTED_WORKERS = f"""
       AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}
     ORDER BY status, heartbeat_at DESC"""
 _WORKERS = f"""/* dhara:stats_workers */
-SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status
+SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status,
+       version
 FROM ({REPORTED_WORKERS} LIMIT %(most)s) AS worker
 """
 
@@ -390,11 +397,14 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running_counts = found.running if (found := survey.read(execute)) else dict(counts.annotate(number=Count("pk")))
-        rows = execute(_WORKERS, {"backend": backend, "most": WORKERS})
+        return read_workers(execute, backend, running_counts)
+
+
+def read_workers(execute: sql.Execute, backend: str | None, running_counts: Mapping[UUID, int]) -> list[WorkerInfo]:
     infos = []
-    for row in rows:
+    for *row, version in execute(_WORKERS, {"backend": backend, "most": WORKERS}):
         queue_lists = [fleet.parse_queue_names(json.loads(text)) for text in row[5:7]]
-        infos.append(WorkerInfo._make([*row[:5], *queue_lists, *row[7:], running_counts.get(row[0], 0)]))
+        infos.append(WorkerInfo._make([*row[:5], *queue_lists, *row[7:], running_counts.get(row[0], 0), version]))
     return sorted(infos, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
 
 
@@ -504,8 +514,8 @@ SNAPSHOTS = """
     FROM pg_replication_slots WHERE xmin IS NOT NULL"""
 _SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
 SELECT kind, name, owner, pid, since, transactions FROM ({SNAPSHOTS}) AS holder
-WHERE since < statement_timestamp() - interval '{HELD_SECONDS} seconds'
-   OR (since IS NULL AND transactions > {HELD_TRANSACTIONS})
+WHERE since < statement_timestamp() - make_interval(secs => %(seconds)s)
+   OR (since IS NULL AND transactions > %(transactions)s)
 ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 """
 
@@ -516,7 +526,13 @@ def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
     Raises:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
-    return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _SNAPSHOT_HOLDERS, {})]
+    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
+        return read_snapshot_holders(execute, HELD_SECONDS, HELD_TRANSACTIONS)
+
+
+def read_snapshot_holders(execute: sql.Execute, seconds: float, transactions: float) -> list[SnapshotHolder]:
+    rows = execute(_SNAPSHOT_HOLDERS, {"seconds": seconds, "transactions": transactions})
+    return [SnapshotHolder(*row) for row in rows]
 
 
 HAS_HIDDEN_SESSIONS = f"""

@@ -17,7 +17,8 @@ from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.catalog import RECENT_HISTORY_SECTION, STATUS_COUNTS_SECTION
 from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
 from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
-from django_dhara.stats.problems import Facts
+from django_dhara.stats.problems.facts import Facts
+from django_dhara.stats.problems.functions import find_failures
 from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
 from django_dhara.stats.warned import count_recently_warned
 from django_dhara.tasks import registry
@@ -89,15 +90,13 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     data.workers = load_section(data.slow, "workers", lambda: current.workers(alias, backend))
     backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
     data.held = load_section(data.slow, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
-    data.schedule_overview = load_section(data.slow, "schedules", lambda: read_schedule_overview(alias, backend))
+    data.schedule_overview = load_section(data.slow, "schedules", lambda: _read_schedules(alias, backend))
     dead_tasks = load_section(data.slow, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
     holders = load_section(data.slow, "holders", lambda: current.find_snapshot_holders(alias))
     data.hides_sessions = bool(load_section(data.slow, "holders", lambda: current.hides_sessions(alias)))
     recent_history = data.past
     if range_ != RANGES["5m"]:
-        recent_history = load_section(
-            data.slow, RECENT_HISTORY_SECTION, lambda: aggregates.recent_history(alias, backend)
-        )
+        recent_history = load_section(data.slow, RECENT_HISTORY_SECTION, lambda: _read_recent_history(alias, backend))
     overdue = load_section(data.slow, "leases", lambda: current.overdue_leases(alias, backend))
     warned = load_section(data.slow, "warnings", lambda: count_recently_warned(alias, backend, range_.seconds))
     current_state = (data.status_counts, data.waiting, data.workers, dead_tasks, holders)
@@ -108,10 +107,20 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     lasting = load_section(data.slow, "lasting", lambda: _read_lasting_failures(alias, backend))
     is_copy = load_section(data.slow, "origin", lambda: _is_copy(alias))
     data.facts = replace(
-        facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy, is_missing=partial(_is_missing, alias)
+        facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy, is_missing=partial(is_missing, alias)
     )
     data.attention = problems.find_attention_items(data.facts)
     return data
+
+
+def _read_schedules(alias: str, backend: str | None) -> ScheduleOverview:
+    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
+        return read_schedule_overview(execute, backend)
+
+
+def _read_recent_history(alias: str, backend: str | None) -> History:
+    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, **aggregates.SETTINGS) as execute:
+        return aggregates.read_recent_history(execute, backend)
 
 
 def _is_copy(alias: str) -> bool:
@@ -119,7 +128,7 @@ def _is_copy(alias: str) -> bool:
         return origin.is_copy(execute)
 
 
-def _is_missing(alias: str, backend: str, function: str) -> bool:
+def is_missing(alias: str, backend: str, function: str) -> bool:
     """The backends and functions of other codebases do not count."""
     options = current.options_of(alias, backend).get(backend)
     is_foreign = not options or any(fnmatchcase(function, pattern) for pattern in options.unchecked_functions)
@@ -127,7 +136,7 @@ def _is_missing(alias: str, backend: str, function: str) -> bool:
 
 
 def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:
-    if not (functions := {failure.function for failure in problems.find_failures(facts)}):
+    if not (functions := {failure.function for failure in find_failures(facts)}):
         return {}
     with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
         return failures.read_failed_runs(execute, backend, functions, facts.range.seconds)

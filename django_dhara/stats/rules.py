@@ -20,11 +20,16 @@ UNSERVED_SECONDS = 15
 FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
-def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "behind"] | None:
-    """Return an unpaused queue's problem, if any. `waited` is how many seconds its oldest task has been ready."""
-    if not is_served:
-        return "unserved" if waited >= UNSERVED_SECONDS else None
-    return "behind" if waited >= BEHIND_SECONDS else None
+def queue_problem(waited: float, limit: float | None, *, is_served: bool) -> Literal["unserved", "behind"] | None:
+    """Return an unpaused queue's problem, if any. `waited` is how many seconds its oldest task has been ready.
+
+    Args:
+        limit: replaces both thresholds, unless it is None.
+    """
+    usual_limit = BEHIND_SECONDS if is_served else UNSERVED_SECONDS
+    if not (waited >= usual_limit if limit is None else waited > limit):
+        return None
+    return "behind" if is_served else "unserved"
 
 
 def failure_level(failed: int, completed: int) -> Level | None:

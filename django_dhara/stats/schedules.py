@@ -10,14 +10,12 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from django_dhara.database import tuning
 from django_dhara.database.fragments import skip_scan
 from django_dhara.database.sql import Execute
 from django_dhara.events import topics
 from django_dhara.models.schedules import MISSED_TASK
 from django_dhara.models.tasks import IS_UNRESOLVED
 from django_dhara.schedules.tick import LACKS_ROW
-from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.breakers import WAS_HELD, with_outages
 from django_dhara.tasks import registry
 
@@ -240,17 +238,11 @@ SELECT upcoming.*, counts.* FROM ({_SCHEDULES}) AS counts LEFT JOIN ({_NEXT}) AS
 """
 
 
-def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview:
-    """Read the overview's data on schedules and topics.
-
-    Raises:
-        TooSlow: a statement takes longer than `LIMIT_SECONDS`.
-    """
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        rows = execute(_COUNTS_AND_NEXT, {"backend": backend})
-        return ScheduleOverview(
-            ScheduleCounts(*rows[0][2:]),
-            [UpcomingSlot(name, due_at) for name, due_at, *_ in rows if due_at],
-            find_schedule_problems(execute, backend),
-            find_unsubscribed_topics(execute, backend),
-        )
+def read_schedule_overview(execute: Execute, backend: str | None) -> ScheduleOverview:
+    rows = execute(_COUNTS_AND_NEXT, {"backend": backend})
+    return ScheduleOverview(
+        ScheduleCounts(*rows[0][2:]),
+        [UpcomingSlot(name, due_at) for name, due_at, *_ in rows if due_at],
+        find_schedule_problems(execute, backend),
+        find_unsubscribed_topics(execute, backend),
+    )

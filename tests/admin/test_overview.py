@@ -351,7 +351,7 @@ def test_links_to_lists_have_the_same_order_in_all_languages(client, settings):
 
 
 def test_capped_counts_are_marked_for_each_function(client, monkeypatch):
-    monkeypatch.setattr("django_dhara.stats.problems.DEPTH_LIMIT", 2)
+    monkeypatch.setattr("django_dhara.stats.problems.functions.DEPTH_LIMIT", 2)
     for _ in range(2):
         a_task("DEAD", function="shop.charge", failures=5, error_class="builtins.KeyError")
     assert "2+ tasks died in the last hour and are still dead: shop.charge." in shown(client.get(OVERVIEW))

@@ -5,7 +5,6 @@ import re
 from datetime import timedelta
 from html import unescape
 from inspect import getsource
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -16,7 +15,6 @@ from django.utils.html import strip_tags
 
 from django_dhara import batch, enqueue_many, limits, pause, revive, search, stats
 from django_dhara.compat import task_backends
-from django_dhara.doctor.held import check_held_tasks
 from django_dhara.flows import explain
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.humanize import strip_isolates
@@ -34,6 +32,7 @@ from tests.support.admin import LIST, shown
 from tests.support.admin_held import REDACTED
 from tests.support.api import Api, a_secret
 from tests.support.breakers import HOOKS, a_recovering_key, an_open_key, push_order, send_webhook
+from tests.support.doctor import shared_findings
 from tests.support.limits import end, here, taken
 from tests.support.plans import Plan, run
 from tests.support.rows import a_task, ago, ahead, an_attempt
@@ -338,9 +337,9 @@ def test_the_overview_advises_more_workers_only_if_they_would_help():
         f"Tasks of tests.app.limited.book have waited for more than an hour {waits_for(task)}. Fix or cancel that "
         "task. 2 tasks are held."
     )
-    case = SimpleNamespace(db=SimpleNamespace(execute=here), alias="default", serves=bool, paused={}, ready_queues={})
-    [finding] = check_held_tasks(case)
-    assert (finding.id, finding.what[-36:], finding.do) == ("dhara.D102", older.id, "Fix or cancel that task.")
+    [finding] = shared_findings()
+    assert (finding.id, finding.do) == ("dhara.D102", "Fix or cancel that task.")
+    assert older.id in finding.what
 
     changed(older, run_at=ago(1))
     assert len(taken()) == 1

@@ -102,7 +102,7 @@ def test_each_check_has_a_unique_id_and_a_test():
     source = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
     ids = [trouble.id for trouble in doctor.troubles()]
     modules = Path(inspect.getfile(doctor)).parent.glob("*.py")
-    written = re.findall(r'^    "(dhara\.D\d{3})", Severity', "".join(map(Path.read_text, modules)), re.MULTILINE)
+    written = re.findall(r'^ +"(dhara\.D\d{3})", Severity', "".join(map(Path.read_text, modules)), re.MULTILINE)
     assert sorted(written) == ids == sorted(set(ids))
     assert [id_ for id_ in ids if id_ not in source] == []
     assert {trouble.severity for trouble in doctor.troubles()} == set(Severity)

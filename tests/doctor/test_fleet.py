@@ -1,6 +1,7 @@
 """The doctor's checks of workers and queues."""
 
 import pytest
+from django.utils import translation
 
 from tests.support.doctor import worker  # noqa: F401
 from tests.support.polling import until
@@ -23,9 +24,33 @@ def waits(patient):
 def test_reports_ready_tasks_without_a_live_worker(patient, frozen_patient, waits):
     waits()
     finding = patient.has("dhara.D070")
-    assert finding.what == "the oldest ready task has waited for 60 min"
-    assert finding.do == "manage.py dhara_worker --backend default"
+    assert finding.what == "No worker is alive, and 1 task is ready. This has lasted 1 h."
+    assert finding.do == "Start workers. Their log says why they stopped.\nmanage.py dhara_worker --backend default"
     assert finding.backend == "default"
+
+
+def test_findings_are_in_english_whatever_the_language(patient, frozen_patient, waits):
+    waits()
+    english = patient.findings()
+    with translation.override("de"):
+        assert patient.findings() == english
+
+
+def test_a_part_of_the_overview_that_fails_does_not_hide_the_others(patient, frozen_patient, waits):
+    waits()
+    with patient.session() as session:
+        session.execute("LOCK TABLE dhara_event")
+        no_worker, failure = patient.findings()
+    assert (no_worker.id, failure.id) == ("dhara.D070", "dhara.D002")
+    assert failure.what.startswith("overview.schedules: ")
+
+
+def test_the_limit_for_ready_tasks_can_be_changed(patient, frozen_patient, worker, waits):
+    waits()
+    assert patient.is_well(ready_seconds=4000)
+    worker()
+    assert patient.is_well(ready_seconds=4000)
+    assert patient.has("dhara.D083", ready_seconds=3000)
 
 
 def test_a_worker_of_version_1_serves_no_queue(patient, frozen_patient, worker, waits):
@@ -44,7 +69,7 @@ def test_finds_a_live_worker_among_1500_killed_ones(patient, frozen_patient, wor
     )
     behind, late = patient.findings()
     assert (late.id, behind.id) == ("dhara.D071", "dhara.D083")
-    assert late.what.startswith("1500 workers in the last hour (killed)")
+    assert late.what.startswith("1500 workers are lost")
 
 
 def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, frozen_patient, worker):
@@ -56,7 +81,7 @@ def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, frozen_pati
         "INSERT INTO dhara_task (id, backend, queue, function, payload, run_at) VALUES (gen_random_uuid(), 'default', "
         """'zeta', 'tests.app.tasks.count', '{"args": [1], "kwargs": {}}', now() - interval '1 h')""",
     )
-    assert patient.has("dhara.D081").what.startswith("zeta (")
+    assert patient.has("dhara.D081").what.startswith("No worker serves queue zeta,")
 
 
 def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, frozen_patient, worker):
@@ -75,7 +100,7 @@ def test_reports_a_killed_worker(patient, crew):
     until(patient.is_well_now)
     worker.kill()
     until(lambda: not patient.is_well_now())
-    assert "1 worker in the last hour (unlucky), most recently " in patient.has("dhara.D071").what
+    assert "has sent no heartbeat for longer than its lease: unlucky." in patient.has("dhara.D071").what
 
 
 def test_reports_child_processes_that_do_not_start(patient, frozen_patient, worker):
@@ -83,8 +108,8 @@ def test_reports_child_processes_that_do_not_start(patient, frozen_patient, work
     assert patient.is_well()
     worker(name="hangs", concurrency=0)
     finding = patient.has("dhara.D076")
-    assert finding.what == "hangs"
-    assert finding.do.startswith("Read the worker's log on here. ")
+    assert finding.what == "1 worker is unhealthy and cannot run tasks: hangs."
+    assert finding.do.startswith("The reason is in the worker's log.\nIf a child process is stuck, check on here ")
 
 
 def test_reports_mixed_worker_versions_long_after_a_deploy(patient, frozen_patient, worker):
@@ -142,7 +167,7 @@ def test_reports_a_queue_without_a_worker(patient, frozen_patient, worker, waits
     worker(exclude_queues='["reports"]')
     waits(queue="reports")
     finding = patient.has("dhara.D081")
-    assert finding.what == "reports (its oldest ready task has waited for 60 min)"
+    assert finding.what == "No worker serves queue reports, and 1 task is ready. This has lasted 1 h."
     assert "--queues reports" in finding.do
     worker(queues='["reports"]')
     assert [finding.id for finding in patient.findings()] == ["dhara.D083"]
@@ -151,9 +176,9 @@ def test_reports_a_queue_without_a_worker(patient, frozen_patient, worker, waits
 def test_a_draining_worker_does_not_count_as_serving_a_queue(patient, frozen_patient, worker, waits):
     waits(queue="mail")
     worker(name="leaving", draining_at="now")
-    assert patient.has("dhara.D081").what == "mail (its oldest ready task has waited for 60 min)"
+    assert patient.has("dhara.D081").do.endswith("--queues mail")
     worker(name="staying")
-    assert patient.has("dhara.D083").what.startswith("the oldest ready task of mail has waited")
+    assert patient.has("dhara.D083").what.startswith("Queue mail is behind")
 
 
 def test_reports_a_paused_queue_with_ready_tasks(patient, frozen_patient, worker, waits):
@@ -163,15 +188,15 @@ def test_reports_a_paused_queue_with_ready_tasks(patient, frozen_patient, worker
         "INSERT INTO dhara_queue (backend, name, paused_at) VALUES ('default', 'mail', now() - '3 days'::interval)"
     )
     finding = patient.has("dhara.D082")
-    assert finding.what == "mail has been paused for 3 days, and its oldest ready task has waited for 60 min"
-    assert finding.do == "django_dhara.resume('mail', backend='default')"
+    assert finding.what == "Queue mail is paused, and 1 task is ready. This has lasted 3 d."
+    assert finding.do.endswith("\ndjango_dhara.resume('mail', backend='default')")
 
 
 def test_reports_a_queue_that_falls_behind(patient, frozen_patient, worker, waits):
     worker()
     waits(queue="mail", priority=-5)
     patient.database.add("count", 1, queue="mail", priority=5)
-    assert "the oldest ready task of mail has waited for 60 min" in patient.has("dhara.D083").what
+    assert "Queue mail is behind: 2 ready, the oldest waiting for 1 h;" in patient.has("dhara.D083").what
 
 
 def test_reports_collected_values_that_no_worker_takes(patient):
@@ -181,7 +206,7 @@ def test_reports_collected_values_that_no_worker_takes(patient):
         """now() - interval '1 h',
         5, false, 'tests.app.tasks.count', 'mail', 0, '{"args": [1], "kwargs": {}}', 1, '{}')"""
     )
-    assert patient.has("dhara.D099").what == "values are overdue in mail"
+    assert patient.has("dhara.D099").what.startswith("No worker has turned the collected values of queue mail into")
 
 
 def test_reports_suspect_tasks(patient, frozen_patient, worker):
@@ -216,7 +241,10 @@ def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
         VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{"args": [1], "kwargs": {}}',
                 'RUNNING', 1, now() - interval '10 min', gen_random_uuid())""")
     finding = patient.has("dhara.D086")
-    assert finding.what == "1 run; the first lease expired 10 min ago"
+    assert (
+        finding.what
+        == "1 running task has lost its worker, and no other worker is rescuing it. This has lasted 10 min."
+    )
     reaper = crew.run("dhara_reaper", "--once")
     assert reaper.ends() == 0
     assert {finding.id for finding in patient.findings()} <= {"dhara.D084", "dhara.D086"}

@@ -16,7 +16,7 @@ def test_reports_the_first_reason_why_held_tasks_cannot_start(patient, worker):
         f"UPDATE dhara_task SET state = 'HELD', line = E'pdf\\n', function = '{render.module_path}',"
         " run_at = now() - interval '3 hours'"
     )
-    assert patient.has("dhara.D100").what == "default, for 3 h; 1 held"
+    assert patient.has("dhara.D100").what == "No worker serves queue default. 1 task is held. This has lasted 3 h."
     worker()
     assert patient.has("dhara.D101").details["limit"] == "pdf"
     patient.does(
@@ -25,7 +25,7 @@ def test_reports_the_first_reason_why_held_tasks_cannot_start(patient, worker):
     )
     assert render.module_path in patient.has("dhara.D102").do
     patient.does("INSERT INTO dhara_override (backend, name, paused_at) SELECT backend, 'pdf', run_at FROM dhara_task")
-    assert patient.has("dhara.D103").do == "manage.py dhara_resume --backend default --limit pdf"
+    assert patient.has("dhara.D103").do.endswith("\nmanage.py dhara_resume --backend default --limit pdf")
     patient.does(
         "UPDATE dhara_task SET function = 'shop.tasks.gone'",
         "INSERT INTO dhara_queue (backend, name, paused_at) VALUES ('default', 'default', now())",
@@ -65,12 +65,12 @@ def test_reports_a_function_that_keeps_being_throttled(patient, worker):
         " SELECT E'\\tthrottled', E'default\\t' || function, id, 3, now() - interval '4 min', now() + interval '1 h',"
         " now() + interval '2 h' FROM dhara_task",
     )
-    assert patient.has("dhara.D106").details == {"function": render.module_path}
+    assert patient.has("dhara.D106").details["function"] == render.module_path
     patient.does(
         "INSERT INTO dhara_minute (minute, worker_id, backend, queue, function, snoozed, run_histogram, wait_histogram)"
         " SELECT date_trunc('minute', now()), id, backend, queue, function, 1, '{}', '{}' FROM dhara_task"
     )
-    assert patient.has("dhara.D105").details == {"function": render.module_path}
+    assert patient.has("dhara.D105").details["function"] == render.module_path
 
 
 def test_reports_an_open_breaker_instead_of_its_backlog(patient, worker):
@@ -85,5 +85,5 @@ def test_reports_an_open_breaker_instead_of_its_backlog(patient, worker):
         " run_at, run_at, run_at, now() FROM dhara_task",
     )
     [finding] = patient.findings()
-    assert (finding.id, finding.details) == ("dhara.D107", {"limit": "crm"})
+    assert (finding.id, finding.details["limit"]) == ("dhara.D107", "crm")
     assert finding.what.endswith("has succeeded. Error: OSError. 1 task is held. The next due task will be a probe.")

@@ -59,10 +59,10 @@ def test_the_worst_problem_has_the_same_level(commits, case):
 def test_a_failing_function_is_named(commits, completed, id_):
     runs(5, completed)
     [finding] = [each for each in doctor.examine([backend_of(add)]) if each.id == id_]
-    assert finding.what == f"5 of {5 + completed} runs of {add.module_path} in the last 5 minutes"
+    assert finding.what.startswith(f"{add.module_path} is failing: 5 of {5 + completed} runs (")
 
 
 def test_a_task_that_keeps_failing_is_named_with_its_error(commits):
     task = a_task(failures=7, run_at=ahead(60), error_class="builtins.KeyError")
     [finding] = [each for each in doctor.examine([backend_of(add)]) if each.id == "dhara.D098"]
-    assert finding.what == f"1 task of {task.function}, after 7 or more attempts, with builtins.KeyError"
+    assert finding.what == f"1 task of {task.function} keeps failing. Failed attempts: 7. Error: KeyError."

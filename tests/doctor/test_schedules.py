@@ -29,7 +29,7 @@ def test_reports_a_late_schedule_without_workers(patient, schedule):
     assert patient.is_well()
     schedule(due=100, name="other")
     finding = patient.has("dhara.D090")
-    assert finding.what == "other (tests.app.tasks.add)"
+    assert finding.what == "Schedule other is late. No worker is alive: start one. This has lasted 1 min 40 s."
     assert finding.do == "manage.py dhara_worker --backend default"
 
 
@@ -45,19 +45,19 @@ def test_reports_a_late_schedule_that_no_worker_takes(patient, schedule, worker)
     worker()
     schedule(due=100)
     schedule(due=100, name="second")
-    assert patient.has("dhara.D092").what == "report and 1 more (tests.app.tasks.add)"
+    assert patient.has("dhara.D092").what.startswith("2 schedules of tests.app.tasks.add are late, such as report.")
 
 
 def test_reports_a_schedule_that_skips_its_slots(patient, schedule):
     schedule(skipped=3)
-    assert patient.has("dhara.D093").what == "report (tests.app.tasks.add), 3 in a row"
+    assert patient.has("dhara.D093").what.startswith("Schedule report skipped 3 slots in a row")
 
 
 def test_reports_a_schedule_whose_last_task_is_dead(patient, schedule):
     task = patient.database.add("add")
     patient.does(f"UPDATE dhara_task SET state = 'DEAD', finished_at = now(), lease = 1 WHERE id = '{task}'")
     schedule(last_task_id=task)
-    assert patient.has("dhara.D094").what == "report (tests.app.tasks.add)"
+    assert patient.has("dhara.D094").what.startswith("The last tasks of schedule report are dead.")
 
 
 def test_reports_a_topic_without_subscribers(patient):
@@ -67,7 +67,7 @@ def test_reports_a_topic_without_subscribers(patient):
     )
     finding = patient.has("dhara.D095")
     assert (finding.what, finding.do) == (
-        "order.lost",
+        "Topic order.lost has no subscribers. Add one, or stop publishing to it.",
         "Subscribe a function with @on('order.lost'), or stop publishing.",
     )
 

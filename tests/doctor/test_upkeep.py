@@ -59,10 +59,21 @@ def test_reports_a_session_with_an_old_snapshot(patient):
         session.execute("SELECT count(*) FROM app_note")
         until(lambda: not patient.is_well_now(held_seconds=0.2))
         finding = patient.has("dhara.D060", held_seconds=0.2)
-        assert f"process {session.info.backend_pid} (" in finding.what
-        assert ", report, idle in transaction)" in finding.what
+        assert f"Session report of postgres (process {session.info.backend_pid})" in finding.what
+        assert "the session is idle in transaction" in finding.what
         patient.database.rows(finding.do.partition(";")[0])
     assert patient.is_well(held_seconds=0.2)
+
+
+def test_reports_the_snapshot_of_a_hidden_session_by_its_age_in_transactions(patient, stranger):
+    patient.does("REVOKE pg_read_all_stats FROM stranger")
+    with patient.session() as session:
+        session.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        session.execute("SELECT count(*) FROM app_note")
+        patient.does(*["SELECT pg_current_xact_id()"] * 60)
+        assert patient.has("dhara.D003", held_seconds=0)
+        finding, _ = patient.findings(xmin_age=50)
+        assert (finding.id, finding.details["pid"]) == ("dhara.D060", session.info.backend_pid)
 
 
 def test_reports_a_forgotten_prepared_transaction(patient):
@@ -111,7 +122,7 @@ def test_reports_a_transaction_that_holds_locks(patient, id_):
         limits = {"held_seconds": 0.2, "table_lock_seconds": 0.2}
         until(lambda: id_ in {finding.id for finding in patient.findings(**limits)})
         finding = next(finding for finding in patient.findings(**limits) if finding.id == id_)
-        assert f"process {session.info.backend_pid} (" in finding.what
+        assert f"Session report of postgres (process {session.info.backend_pid})" in finding.what
         assert ", deploy) has " in finding.what
         patient.database.rows(finding.do.partition(";")[0])
     until(lambda: patient.is_well(**limits))  # on a busy machine, the doctor's own snapshot can be older than the limit

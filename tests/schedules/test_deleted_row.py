@@ -7,7 +7,7 @@ from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.operate.tasks import change
-from django_dhara.stats.problems import schedule_problem_item
+from django_dhara.stats.problems.schedules import schedule_problem_item
 from django_dhara.stats.schedules import find_schedule_problems
 from django_dhara.testing import fire, fire_all, run_all
 from tests.app.models import Parcel

@@ -136,7 +136,7 @@ def test_ten_thousand_schedules_are_counted_in_one_table_scan(db):
             f"INSERT INTO dhara_schedule (name, last_task_id, {columns})"
             f" SELECT 'copy ' || n, gen_random_uuid(), {columns} FROM dhara_schedule, generate_series(1, 10000) AS n"
         )
-    assert read_schedule_overview("default", None).schedules.active == 10_001
+    assert read_schedule_overview(sql.on("default"), None).schedules.active == 10_001
     assert touched(stats.schedules._SCHEDULES) < 1000
     assert touched(stats.schedules._SCHEDULE_PROBLEMS) < 50_000  # looks up each schedule's last task
 

@@ -547,7 +547,7 @@ def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, ses
 def test_the_old_snapshot_of_another_role_is_found_by_its_age_in_transactions(
     a_role_that_sees_only_itself, other_session, monkeypatch
 ):
-    monkeypatch.setattr(present, "_SNAPSHOT_HOLDERS", present._SNAPSHOT_HOLDERS.replace("> 200000", ">= 0"))
+    monkeypatch.setattr(present, "HELD_TRANSACTIONS", -1)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [[pid]] = cursor.execute("SELECT pg_backend_pid()")

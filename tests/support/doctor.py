@@ -1,9 +1,23 @@
 """Workers and aliases for the doctor to examine."""
 
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 from django.db import connections
+
+from django_dhara.database import sql
+from django_dhara.doctor import Limits, overview
+from django_dhara.doctor.context import BackendContext
+from django_dhara.tasks.backends import backend_of
+from tests.app.tasks import add
+
+
+def shared_findings():
+    """The doctor's findings about the overview's problems, read through this test's connection and clock."""
+    db = SimpleNamespace(database="default", limits=Limits(), attempt=lambda name, read: read())
+    db.execute = lambda statement, parameters, **settings: sql.on("default")(statement, parameters)
+    return list(overview.check_problems(BackendContext(db, backend_of(add))))
 
 
 @contextmanager

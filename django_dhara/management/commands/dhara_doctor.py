@@ -62,9 +62,9 @@ class Command(flags.Command):
         for finding in findings:
             self.stdout.write(self._heading(finding))
             first_line, *other_lines = finding.do.splitlines() or [""]
-            what, *items = finding.what.split("\n- ")
+            headline, *items = finding.headline.split("\n- ")
             for label, text in (
-                ("", f"{finding.title}: {what}"),
+                ("", headline),
                 *(("- ", item) for item in items),
                 ("Why: ", finding.why),
                 ("Do:  ", first_line),

@@ -11,14 +11,13 @@ from django.db.models import F, Max
 from django.test.utils import CaptureQueriesContext
 
 from django_dhara import Breaker, Limit, Retry, Snooze, cancel, chain, limits, schedules, signals, stats, task
-from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.doctor import held, queues
 from django_dhara.models import Attempt, BreakerKey, Schedule, Task
 from django_dhara.states import State
 from django_dhara.stats import breakers, failures
 from django_dhara.stats.limits import LimitsSummary, summarize_limits
 from django_dhara.tasks import registry
+from tests.support.doctor import shared_findings
 from tests.support.privileges import without_privileges
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World
 
@@ -137,10 +136,8 @@ def listed():
 
 
 def findings():
-    """The ids of the doctor's findings about failing and held tasks, read through this test's connection and clock."""
-    case = SimpleNamespace(alias="default", db=SimpleNamespace(execute=sql.on("default")), serves=lambda queue: True)
-    vars(case).update(options=task_backends["default"].settings, paused={}, ready_queues={})
-    return [each.id for check in (held.check_held_tasks, queues.check_failing_functions) for each in check(case)]
+    """The ids of the doctor's findings about failing and held tasks."""
+    return [each.id for each in shared_findings() if each.id in ("dhara.D088", "dhara.D089") or each.id >= "dhara.D098"]
 
 
 def run(world, minutes, each=lambda: None, *, every=1, step=15):
