@@ -13,7 +13,7 @@ from django_dhara.encoding.jsonb import compact
 from django_dhara.encoding.objects import find_references, object_name
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
-from django_dhara.steps import path
+from django_dhara.steps.changes import Difference
 from django_dhara.steps.records import CalledTask, Record
 from django_dhara.tasks import Call, registry
 
@@ -39,7 +39,7 @@ def has_other_time(record: Record, seconds: float | None) -> bool:
 
 def compare_calls(
     tasks: Sequence[CalledTask | None], calls: Sequence[Call], options: Options, *, is_corrected: bool
-) -> list[str]:
+) -> list[Difference]:
     """Return the ways in which the calls differ from their tasks. `is_corrected` refers to the caller."""
     found, moved_from, moved_to = set(), set(), set()
     for task, call in zip(tasks, calls, strict=True):
@@ -48,10 +48,11 @@ def compare_calls(
             moved_from.add(old)
             moved_to.add(new)
             if task.is_corrected:
-                found.add(path.CORRECTED)
+                found.add(Difference.CORRECTED)
             elif is_corrected or not getattr(call.task, "unique", None):  # a unique call may have met another task
-                found.add(path.CALLS)
-    return [path.ORDER] * bool(moved_from & moved_to) + ([] if moved_from == moved_to else sorted(found))
+                found.add(Difference.CALLS)
+    others = [] if moved_from == moved_to else [each for each in Difference if each in found]
+    return [Difference.ORDER] * bool(moved_from & moved_to) + others
 
 
 def _identify(task: CalledTask, call: Call, options: Options) -> tuple[object, object]:

@@ -24,6 +24,14 @@ def decline(name):
     raise Declined("no funds")
 
 
+@task(takes_context=True, max_attempts=1)
+def divides(context, name, seconds):
+    """It dies if `seconds` is 0. A correction of both arguments changes one step and misses another."""
+    context.sleep("pause", seconds)
+    context.step(name, bool)
+    return 100 // seconds
+
+
 @task(max_attempts=1)
 def ship():
     decline("ship")

@@ -200,3 +200,40 @@ def test_tasks_that_the_previous_version_left_waiting_finish_correctly(upgrade, 
     assert {name: count for name, count in effects.items() if count > 1 and name not in FAILING} == {"pay": 3}
     assert {"before sleep", "after sleep", "remind", "ship", "line", "in_a_cleanup: apologize"} <= effects.keys()
     assert database.rows("SELECT DISTINCT reads FROM app_book") == [(1,)]
+
+
+CORRECT = """
+from django_dhara import revive
+from tests.app.upgraded import divides
+from django_dhara.testing import run_all
+results = [divides.enqueue("it's", 0) for _ in range(4)]
+run_all(raise_errors=False)
+for result in results:
+    revive(result, arguments={"name": "new", "seconds": 50})
+run_all(raise_errors=False)
+revive(results[0], arguments={})
+"""
+ACCEPT = """
+from django_dhara import revive
+from tests.app import upgraded
+revive("{}", arguments={{}})
+"""
+
+
+@pytest.mark.parametrize("release", [versions.SIXTH])
+def test_changes_can_be_accepted_by_either_version_during_a_deploy(upgrade, database):
+    upgrade.run("previous", "shell", "-v0", "-c", CORRECT)
+    _, by_present, late, never = ids = [id_ for [id_] in database.rows("SELECT id FROM dhara_task ORDER BY id")]
+    assert "but that sleep is over" in database.value(
+        "SELECT payload ->> 'private' FROM dhara_task ORDER BY id LIMIT 1"
+    )
+
+    upgrade.present.migrate()
+    assert all([revive(late), revive(never), revive(by_present, arguments={})])
+    upgrade.run("present", "dhara_worker", "--burst")
+    assert [upgrade.ending(id_) for id_ in ids] == [2, 2, "StepError", "StepError"]
+
+    upgrade.run("previous", "shell", "-v0", "-c", ACCEPT.format(late))
+    assert revive(never)
+    upgrade.run("present", "dhara_worker", "--burst")
+    assert [upgrade.ending(id_) for id_ in ids] == [2, 2, 2, "StepError"]

@@ -25,7 +25,7 @@ from django.db.models.query import ModelIterable
 from django_dhara.encoding.jsonb import compact
 from django_dhara.errors import LeaseLost, Snooze, SoftTimeout, StepError, add_note
 from django_dhara.states import StepKind, StepState
-from django_dhara.steps.path import QUERY
+from django_dhara.steps.changes import Difference
 from django_dhara.steps.records import Record
 from django_dhara.tasks.limits import Rate
 
@@ -60,7 +60,7 @@ def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object
         position = json.loads(record.value or "{}") if record else {}
         is_compared = record and "query" in position and path.predates_correction(record)
         if record and is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):
-            path.note_difference(record, QUERY)  # a position is useless for other rows
+            path.note_difference(record, Difference.QUERY)  # a position is useless for other rows
         if record is not None and record.state is StepState.DONE:
             return int(position["done"])
         if problem := path.check(f"continues {name!r}", name):
