@@ -109,7 +109,11 @@ class DatabaseContext:
         return self.execute(statement, parameters, namedtuple_row)
 
     def execute(
-        self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row, **settings: str
+        self,
+        statement: str,
+        parameters: Mapping[str, Any],
+        form: RowFactory[Any] = tuple_row,
+        settings: Mapping[str, str] | None = None,
     ) -> list[Any]:
         """Run a query as `rows()` does, but with the signature of the `Execute` protocol.
 
@@ -119,7 +123,7 @@ class DatabaseContext:
         try:
             with raw.transaction():
                 raw.execute(_SET_QUERY_LIMITS, prepare=False)
-                for setting in settings.items():
+                for setting in (settings or {}).items():
                     raw.execute("SELECT set_config(%s, %s, true)", setting, prepare=False)
                 with raw.cursor(row_factory=form) as cursor:
                     return cursor.execute(statement, parameters, prepare=False).fetchall()

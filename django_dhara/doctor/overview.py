@@ -225,7 +225,8 @@ def _read_facts(case: BackendContext) -> Facts:
     db, backend, options = case.db, case.alias, case.options
 
     def load(name: str, read: Callable[..., Any], *arguments: Any, **settings: str) -> Any:
-        return db.attempt(f"overview.{name}", lambda: read(partial(db.execute, **settings), backend, *arguments))
+        execute = partial(db.execute, settings=settings)
+        return db.attempt(f"overview.{name}", lambda: read(execute, backend, *arguments))
 
     overdue = load("leases", current.count_overdue_leases, options)
     facts = Facts(

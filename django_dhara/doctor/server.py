@@ -299,7 +299,7 @@ def check_async_connections(case: DatabaseContext) -> Iterator[Finding]:
 def _count_worker_connections(backend: BackendContext) -> Iterator[tuple[int, int]]:
     """Yield two numbers for each worker: the connections that are not for `async def` functions, and those that are."""
     workers = [(worker.concurrency, worker.queues, worker.exclude_queues) for worker in backend.alive]
-    for slots, queues, exclude in workers or [(backend.options.slots, (), ())]:
+    for slots, queues, exclude in workers or [(backend.options.slots, [], [])]:
         selection = QueueSelection(backend.alias, tuple(queues), tuple(exclude))
         yield slots + OWN_CONNECTIONS, connection_limits.count_for_coroutines(backend.options, selection)
 

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from django_dhara.stats.aggregates import (
         LIMIT_SECONDS,
         RANGES,
-        GroupBy,
         History,
         Point,
         Range,
@@ -55,9 +54,7 @@ if TYPE_CHECKING:
         DEPTH_LIMIT,
         HELD_SECONDS,
         LOST_SECONDS,
-        DeadTasks,
         QueueBacklog,
-        SnapshotHolder,
         StatusCounts,
         WorkerInfo,
         count_by_status,
@@ -68,8 +65,6 @@ if TYPE_CHECKING:
     )
     from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
     from django_dhara.stats.overview_data import Overview, overview
-    from django_dhara.stats.problems import find_attention_items
-    from django_dhara.stats.problems.facts import Facts
     from django_dhara.stats.problems.phrases import describe_range
     from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_ending
     from django_dhara.stats.rollup import roll_up
@@ -85,17 +80,13 @@ __all__ = [
     "RANGES",
     "AttentionItem",
     "Counts",
-    "DeadTasks",
     "Event",
-    "Facts",
-    "GroupBy",
     "History",
     "Overview",
     "Point",
     "QueueBacklog",
     "Range",
     "Recorder",
-    "SnapshotHolder",
     "StatusCounts",
     "Tally",
     "TooSlow",
@@ -105,7 +96,6 @@ __all__ = [
     "count_recently_dead",
     "describe_range",
     "events_for_ending",
-    "find_attention_items",
     "find_snapshot_holders",
     "history",
     "overview",
@@ -122,14 +112,12 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
     __getattr__ = import_on_first_use(
         __name__,
         {
-            "aggregates": "LIMIT_SECONDS RANGES GroupBy History Point Range Tally history series totals",
+            "aggregates": "LIMIT_SECONDS RANGES History Point Range Tally history series totals",
             "attention_items": "AttentionItem",
-            "current": "COUNT_LIMIT DEPTH_LIMIT HELD_SECONDS LOST_SECONDS DeadTasks QueueBacklog SnapshotHolder "
+            "current": "COUNT_LIMIT DEPTH_LIMIT HELD_SECONDS LOST_SECONDS QueueBacklog "
             "StatusCounts WorkerInfo count_by_status count_recently_dead find_snapshot_holders waiting workers",
             "histogram": "BUCKETS bucket percentile upper_bound",
             "overview_data": "Overview overview",
-            "problems": "find_attention_items",
-            "problems.facts": "Facts",
             "problems.phrases": "describe_range",
             "record": "COUNTED Counts Event Recorder events_for_ending",
             "rollup": "roll_up",

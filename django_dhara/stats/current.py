@@ -206,7 +206,7 @@ def count_due_in_line(counts: StatusCounts, queues: Sequence[QueueBacklog]) -> t
     return max(counts.in_line - not_due, due), counts.in_line >= COUNT_LIMIT
 
 
-PAUSED_QUEUES = f"""
+_PAUSED_QUEUES = f"""
     SELECT backend, name, paused_at FROM dhara_queue
     WHERE paused_at IS NOT NULL AND (%(backend)s::text IS NULL OR backend = %(backend)s)
     ORDER BY backend, name LIMIT {KNOWN_LANES}"""
@@ -242,7 +242,7 @@ waiting AS (
            (array_agg(function ORDER BY ready_since))[1] AS function
     FROM lane_counts GROUP BY backend, queue
 ),
-paused AS ({PAUSED_QUEUES})
+paused AS ({_PAUSED_QUEUES})
 SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
        ready_since, next_retry, paused_at, coalesce(asleep, 0), function
 FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name

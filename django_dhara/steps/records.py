@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from django_dhara.errors import StepError
+from django_dhara.errors import PayloadError, StepError
 from django_dhara.states import StepKind, StepState
 
 if TYPE_CHECKING:
@@ -137,6 +137,15 @@ def check_name(name: object) -> str:
             f"not {name!r:.250}."
         )
     return str.__str__(name)  # the value of an enum member, not its name
+
+
+@contextmanager
+def explained_errors(name: str, problem: str) -> Iterator[None]:
+    """Turn an error about a value into a StepError. A retry would only repeat the step's effects, and fail again."""
+    try:
+        yield
+    except PayloadError as error:
+        raise StepError(f"The value of {name!r} {problem}. {error}") from error
 
 
 def display_name(row_name: str) -> str:

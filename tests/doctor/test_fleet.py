@@ -40,9 +40,9 @@ def test_a_part_of_the_overview_that_fails_does_not_hide_the_others(patient, fro
     waits()
     with patient.session() as session:
         session.execute("LOCK TABLE dhara_event")
-        no_worker, failure = patient.findings()
-    assert (no_worker.id, failure.id) == ("dhara.D070", "dhara.D002")
-    assert failure.what.startswith("overview.schedules: ")
+        no_worker, *failures = patient.findings()
+    assert (no_worker.id, {each.id for each in failures}) == ("dhara.D070", {"dhara.D002"})
+    assert "overview.schedules" in [each.details["examination"] for each in failures]
 
 
 def test_the_limit_for_ready_tasks_can_be_changed(patient, frozen_patient, worker, waits):

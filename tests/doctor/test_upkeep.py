@@ -122,7 +122,7 @@ def test_reports_a_transaction_that_holds_locks(patient, id_):
         limits = {"held_seconds": 0.2, "table_lock_seconds": 0.2}
         until(lambda: id_ in {finding.id for finding in patient.findings(**limits)})
         finding = next(finding for finding in patient.findings(**limits) if finding.id == id_)
-        assert f"Session report of postgres (process {session.info.backend_pid})" in finding.what
+        assert f"process {session.info.backend_pid} (" in finding.what
         assert ", deploy) has " in finding.what
         patient.database.rows(finding.do.partition(";")[0])
     until(lambda: patient.is_well(**limits))  # on a busy machine, the doctor's own snapshot can be older than the limit

@@ -55,7 +55,7 @@ def check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
         if not missing_workers:
             continue
         missing_workers.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
-        worker_list = join_names([_worker_label(worker, facts) for worker in missing_workers])
+        worker_list = join_names([_worker_label(worker, facts) for worker in missing_workers[:4]])
         message = get_message(len(missing_workers)) % {"number": len(missing_workers), "named": worker_list}
         since = min(worker.heartbeat_at for worker in missing_workers)
         details = {"host": missing_workers[0].host, "workers": [str(worker.id) for worker in missing_workers]}
