@@ -27,7 +27,7 @@ from django_dhara.stats import breakers, recovery
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.catalog import KEYS_PAUSED, TYPES
-from django_dhara.stats.problems import find_each_problem
+from django_dhara.stats.problems.checks import find_each_problem
 from django_dhara.telemetry import log_lines
 
 _Result = TypeVar("_Result")

@@ -18,9 +18,10 @@ from django_dhara.doctor.context import BackendContext, DatabaseContext
 from django_dhara.doctor.finding import Finding, FindingType, Severity
 from django_dhara.humanize import format_duration, strip_isolates
 from django_dhara.search.sources import USE_INDEXES
-from django_dhara.stats import aggregates, catalog, current, failures, held_problems, problems, schedules
+from django_dhara.stats import aggregates, catalog, current, failures, held_problems, schedules
 from django_dhara.stats.attention_items import CRITICAL, AttentionItem
 from django_dhara.stats.overview_data import is_missing
+from django_dhara.stats.problems.checks import CHECKS
 from django_dhara.stats.problems.facts import Facts
 from django_dhara.stats.problems.functions import find_failures
 from django_dhara.stats.problems.servers import describe_snapshot
@@ -202,7 +203,7 @@ TYPES = (
 
 def check_problems(case: BackendContext) -> Iterator[Finding]:
     facts = _read_facts(case)
-    for check in problems.CHECKS:
+    for check in CHECKS:
         for item in islice(check(facts), MAX_FINDINGS):
             if item.kind == "no_workers" and any(worker.lives for worker in facts.workers or ()):  # all are draining
                 yield from _report(replace(item, kind="unserved"), facts.now, _details(item, facts, case.alias))

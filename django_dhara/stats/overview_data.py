@@ -11,12 +11,13 @@ from typing import TypeVar
 
 from django_dhara.database import origin, sql, tuning
 from django_dhara.database.tuning import TooSlow
-from django_dhara.stats import aggregates, current, failures, problems
+from django_dhara.stats import aggregates, current, failures
 from django_dhara.stats.aggregates import RANGES, History, Range, Tally
 from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.catalog import RECENT_HISTORY_SECTION, STATUS_COUNTS_SECTION
 from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
 from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
+from django_dhara.stats.problems.checks import find_attention_items
 from django_dhara.stats.problems.facts import Facts
 from django_dhara.stats.problems.functions import find_failures
 from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
@@ -109,7 +110,7 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     data.facts = replace(
         facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy, is_missing=partial(is_missing, alias)
     )
-    data.attention = problems.find_attention_items(data.facts)
+    data.attention = find_attention_items(data.facts)
     return data
 
 

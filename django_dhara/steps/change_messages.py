@@ -1,7 +1,8 @@
-"""Reads `Changes` from the messages of errors.
+"""Reads `Changes` from the message of an error, at the moment when an operator accepts it.
 
 Up to table format 6, a note has the accepted messages instead of data. No migration can convert all of those, because
-web processes of that format keep running after `migrate`, and append to them. So a note is converted when it is read.
+web processes of that format keep running after `migrate`, and append to them. So such a note is converted when it is
+read, and stored as data at the next acceptance.
 """
 
 from __future__ import annotations
