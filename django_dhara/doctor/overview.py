@@ -254,7 +254,7 @@ _HOLDER = """SELECT quote_ident(%(user)s) AS role, quote_literal(%(name)s::text)
 
 def check_snapshots(case: DatabaseContext) -> Iterator[Finding]:
     """This needs none of the tables. Standbys and replication slots are left to `vacuum.check_replication`."""
-    holders = current.read_snapshot_holders(case.execute, case.limits.held_seconds, case.limits.xmin_age)
+    holders = current.find_snapshot_holders(case.execute, case.limits.held_seconds, case.limits.xmin_age)
     now = current.read_time(case.execute)
     for kind in ("session", "prepared"):
         for holder in [each for each in holders if each.kind == kind][:MAX_SNAPSHOTS]:

@@ -58,8 +58,6 @@ if TYPE_CHECKING:
         StatusCounts,
         WorkerInfo,
         count_by_status,
-        count_recently_dead,
-        find_snapshot_holders,
         waiting,
         workers,
     )
@@ -93,10 +91,8 @@ __all__ = [
     "WorkerInfo",
     "bucket",
     "count_by_status",
-    "count_recently_dead",
     "describe_range",
     "events_for_ending",
-    "find_snapshot_holders",
     "history",
     "overview",
     "percentile",
@@ -115,7 +111,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
             "aggregates": "LIMIT_SECONDS RANGES History Point Range Tally history series totals",
             "attention_items": "AttentionItem",
             "current": "COUNT_LIMIT DEPTH_LIMIT HELD_SECONDS LOST_SECONDS QueueBacklog "
-            "StatusCounts WorkerInfo count_by_status count_recently_dead find_snapshot_holders waiting workers",
+            "StatusCounts WorkerInfo count_by_status waiting workers",
             "histogram": "BUCKETS bucket percentile upper_bound",
             "overview_data": "Overview overview",
             "problems.phrases": "describe_range",

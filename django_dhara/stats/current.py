@@ -429,12 +429,6 @@ def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -
     return number, seconds
 
 
-def overdue_leases(alias: str, backend: str | None) -> dict[str, tuple[int, float]]:
-    """Return `count_overdue_leases()` for one backend, or for all that TASKS has in this database."""
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return {name: count_overdue_leases(execute, name, each) for name, each in options_of(alias, backend).items()}
-
-
 def options_of(alias: str, backend: str | None) -> dict[str, Options]:
     """Return the options of one backend, or of all that TASKS has in this database."""
     parameters: Any = getattr(settings, "TASKS", {})
@@ -466,16 +460,9 @@ GROUP BY function ORDER BY count(*) DESC, function
 """
 
 
-def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
-    """Count the dead letters of the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    return [
-        DeadTasks(*row)
-        for row in _query_with_time_limit(alias, _RECENTLY_DEAD, {"backend": backend, "seconds": seconds})
-    ]
+def count_recently_dead(execute: sql.Execute, backend: str | None, seconds: float) -> list[DeadTasks]:
+    """Count the dead letters of the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`."""
+    return [DeadTasks(*row) for row in execute(_RECENTLY_DEAD, {"backend": backend, "seconds": seconds})]
 
 
 class SnapshotHolder(NamedTuple):
@@ -520,17 +507,10 @@ ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 """
 
 
-def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
-    """Return the sessions, prepared transactions and replication slots that block vacuum, oldest first.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return read_snapshot_holders(execute, HELD_SECONDS, HELD_TRANSACTIONS)
-
-
-def read_snapshot_holders(execute: sql.Execute, seconds: float, transactions: float) -> list[SnapshotHolder]:
+def find_snapshot_holders(
+    execute: sql.Execute, seconds: float = HELD_SECONDS, transactions: float = HELD_TRANSACTIONS
+) -> list[SnapshotHolder]:
+    """Return the sessions, prepared transactions and replication slots that block vacuum, oldest first."""
     rows = execute(_SNAPSHOT_HOLDERS, {"seconds": seconds, "transactions": transactions})
     return [SnapshotHolder(*row) for row in rows]
 
@@ -541,16 +521,6 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 """
 
 
-def hides_sessions(alias: str) -> bool:
-    """Return whether there are sessions in this database whose snapshots have no visible start time.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    [[has_hidden]] = _query_with_time_limit(alias, f"/* dhara:stats_hidden */ {HAS_HIDDEN_SESSIONS}", {})
-    return bool(has_hidden)
-
-
-def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return execute(statement, parameters)
+def hides_sessions(execute: sql.Execute) -> bool:
+    """Return whether there are sessions in this database whose snapshots have no visible start time."""
+    return bool(execute(f"/* dhara:stats_hidden */ {HAS_HIDDEN_SESSIONS}", {})[0][0])

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from django_dhara.conf import Options
 from django_dhara.database import origin, sql, tuning
 from django_dhara.database.tuning import TooSlow
 from django_dhara.stats import aggregates, current, failures
@@ -91,42 +92,46 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     data.workers = load_section(data.slow, "workers", lambda: current.workers(alias, backend))
     backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
     data.held = load_section(data.slow, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
-    data.schedule_overview = load_section(data.slow, "schedules", lambda: _read_schedules(alias, backend))
-    dead_tasks = load_section(data.slow, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
-    holders = load_section(data.slow, "holders", lambda: current.find_snapshot_holders(alias))
-    data.hides_sessions = bool(load_section(data.slow, "holders", lambda: current.hides_sessions(alias)))
+    read = partial(_read_section, data.slow, alias)
+    data.schedule_overview = read("schedules", read_schedule_overview, backend)
+    data.hides_sessions = bool(read("holders", current.hides_sessions))
     recent_history = data.past
     if range_ != RANGES["5m"]:
-        recent_history = load_section(data.slow, RECENT_HISTORY_SECTION, lambda: _read_recent_history(alias, backend))
-    overdue = load_section(data.slow, "leases", lambda: current.overdue_leases(alias, backend))
-    warned = load_section(data.slow, "warnings", lambda: count_recently_warned(alias, backend, range_.seconds))
-    current_state = (data.status_counts, data.waiting, data.workers, dead_tasks, holders)
+        recent_history = read(RECENT_HISTORY_SECTION, aggregates.read_recent_history, backend, **aggregates.SETTINGS)
+    options = current.options_of(alias, backend)
     facts = Facts(
-        now, range_, data.past, *current_state, recent_history, data.schedule_overview, data.held, overdue, warned
+        now=now,
+        range=range_,
+        past=data.past,
+        status_counts=data.status_counts,
+        waiting=data.waiting,
+        workers=data.workers,
+        died=read("died", current.count_recently_dead, backend, range_.seconds),
+        holders=read("holders", current.find_snapshot_holders),
+        recent_history=recent_history,
+        schedule_overview=data.schedule_overview,
+        held_tasks=data.held,
+        overdue=read("leases", _count_overdue_leases, options),
+        warned=read("warnings", count_recently_warned, backend, range_.seconds),
+        lasting=read("lasting", _read_lasting_failures, options, jit="off"),
+        is_copy=read("origin", origin.is_copy),
+        is_missing=partial(is_missing, alias),
     )
-    failed_runs = load_section(data.slow, "errors", lambda: _read_failed_runs(alias, backend, facts))
-    lasting = load_section(data.slow, "lasting", lambda: _read_lasting_failures(alias, backend))
-    is_copy = load_section(data.slow, "origin", lambda: _is_copy(alias))
-    data.facts = replace(
-        facts, failed_runs=failed_runs, lasting=lasting, is_copy=is_copy, is_missing=partial(is_missing, alias)
-    )
-    data.attention = find_attention_items(data.facts)
+    if functions := {failure.function for failure in find_failures(facts)}:
+        failed_runs = read("errors", failures.read_failed_runs, backend, functions, range_.seconds, jit="off")
+        facts = replace(facts, failed_runs=failed_runs)
+    data.facts, data.attention = facts, find_attention_items(facts)
     return data
 
 
-def _read_schedules(alias: str, backend: str | None) -> ScheduleOverview:
-    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
-        return read_schedule_overview(execute, backend)
+def _read_section(slow: list[str], alias: str, name: str, read: Callable[..., Any], *args: Any, **settings: str) -> Any:
+    """Like `load_section`, for a function that takes `execute` and has no time limit of its own."""
 
+    def load() -> Any:
+        with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, **settings) as execute:
+            return read(execute, *args)
 
-def _read_recent_history(alias: str, backend: str | None) -> History:
-    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, **aggregates.SETTINGS) as execute:
-        return aggregates.read_recent_history(execute, backend)
-
-
-def _is_copy(alias: str) -> bool:
-    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS) as execute:
-        return origin.is_copy(execute)
+    return load_section(slow, name, load)
 
 
 def is_missing(alias: str, backend: str, function: str) -> bool:
@@ -136,20 +141,16 @@ def is_missing(alias: str, backend: str, function: str) -> bool:
     return not is_foreign and registry.try_resolve(function) is None
 
 
-def _read_failed_runs(alias: str, backend: str | None, facts: Facts) -> dict[str, list[failures.FailedRuns]]:
-    if not (functions := {failure.function for failure in find_failures(facts)}):
-        return {}
-    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
-        return failures.read_failed_runs(execute, backend, functions, facts.range.seconds)
+def _count_overdue_leases(execute: sql.Execute, backends: Mapping[str, Options]) -> dict[str, tuple[int, float]]:
+    return {name: current.count_overdue_leases(execute, name, options) for name, options in backends.items()}
 
 
-def _read_lasting_failures(alias: str, backend: str | None) -> list[failures.LastingFailures]:
-    with tuning.time_limit(alias, aggregates.LIMIT_SECONDS, jit="off") as execute:
-        return [
-            group
-            for name, options in current.options_of(alias, backend).items()
-            for group in failures.read_lasting_failures(execute, name, options.report_after_failures)
-        ]
+def _read_lasting_failures(execute: sql.Execute, backends: Mapping[str, Options]) -> list[failures.LastingFailures]:
+    return [
+        group
+        for name, options in backends.items()
+        for group in failures.read_lasting_failures(execute, name, options.report_after_failures)
+    ]
 
 
 def load_section(slow: list[str], name: str, load: Callable[[], _Section]) -> _Section | None:

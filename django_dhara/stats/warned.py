@@ -5,9 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import NamedTuple
 
-from django_dhara.database import tuning
+from django_dhara.database.sql import Execute
 from django_dhara.models.logs import IS_WARNING, WARNING_KIND
-from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.breakers import IS_MARKED
 from django_dhara.telemetry.task_warnings import MINOR_KINDS, PER_RUN_KINDS, WarningKind
 
@@ -56,12 +55,7 @@ GROUP BY kind, function
 """
 
 
-def count_recently_warned(alias: str, backend: str | None, seconds: float) -> list[WarnedTasks]:
-    """Count the tasks that have got a warning in the last `seconds`.
-
-    Raises:
-        TooSlow: the query takes longer than `LIMIT_SECONDS`.
-    """
+def count_recently_warned(execute: Execute, backend: str | None, seconds: float) -> list[WarnedTasks]:
+    """Count the tasks that have got a warning in the last `seconds`."""
     parameters = {"kinds": WarningKind.values, "backend": backend, "seconds": seconds}
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return [WarnedTasks(*row) for row in execute(_RECENTLY_WARNED, parameters)]
+    return [WarnedTasks(*row) for row in execute(_RECENTLY_WARNED, parameters)]

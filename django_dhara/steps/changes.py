@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass
 from enum import Enum
 from typing import Any
 
@@ -53,19 +53,12 @@ class Changes:
         return cls(names, tuple(differences[-MAX_SHOWN:]), *has_more, is_unsure)
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Changes:
+    def from_json(cls, data: dict[str, Any]) -> Changes:
         differences = tuple((name, Difference[kind]) for name, kind in data["differences"])
-        flags = data["has_more_missed"], data["has_more_differences"], data["has_unknown_step"]
-        return cls(tuple(data["missed"]), differences, *flags)
+        return cls(**data | {"missed": tuple(data["missed"]), "differences": differences})
 
     def as_json(self) -> dict[str, Any]:
-        return {
-            "missed": list(self.missed),
-            "differences": [[name, difference.name] for name, difference in self.differences],
-            "has_more_missed": self.has_more_missed,
-            "has_more_differences": self.has_more_differences,
-            "has_unknown_step": self.has_unknown_step,
-        }
+        return asdict(self) | {"differences": [(name, difference.name) for name, difference in self.differences]}
 
     def __or__(self, other: Changes) -> Changes:
         return Changes(

@@ -12,6 +12,7 @@ from django_dhara.database import sql
 from django_dhara.health import checks
 from django_dhara.models import Queue, Task, Worker
 from django_dhara.operate import fleet
+from django_dhara.stats import current
 from tests.support.rows import a_task, ago
 
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.usefixtures("frozen_clock")]
@@ -77,7 +78,7 @@ def test_dead_tasks_of_another_backend_do_not_crowd_out_ours(db):
         cursor.execute("""
             INSERT INTO dhara_task (id, backend, queue, function, payload, state, finished_at, lease)
             SELECT gen_random_uuid(), 'other', 'q', 'f', '{}', 'DEAD', now(), 1 FROM generate_series(1, 2100)""")
-    assert [each.function for each in stats.count_recently_dead("default", "default", 3600)] == ["ours"]
+    assert [each.function for each in current.count_recently_dead(sql.on("default"), "default", 3600)] == ["ours"]
 
 
 def test_the_truncated_queue_list_keeps_paused_and_nonempty_queues(db, monkeypatch):

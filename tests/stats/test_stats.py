@@ -532,12 +532,12 @@ def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
 
 def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, sessions):
     [session] = sessions(1)
-    assert stats.find_snapshot_holders("default") == []
+    assert present.find_snapshot_holders(sql.on("default")) == []
     session.connection.execute("SET application_name = 'a report'")
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
     [[started_at]] = session.connection.execute("SELECT pg_catalog.now()")
     frozen_clock.move_to(started_at + timedelta(seconds=stats.HELD_SECONDS + 1))
-    [holder] = stats.find_snapshot_holders("default")
+    [holder] = present.find_snapshot_holders(sql.on("default"))
     assert holder[:4] == ("session", "a report", holder.user, session.pid)
     [item] = stats.overview("default", None, stats.RANGES["5m"]).attention
     assert strip_isolates(item.sentence).startswith("Session a report of")
@@ -545,14 +545,13 @@ def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, ses
 
 
 def test_the_old_snapshot_of_another_role_is_found_by_its_age_in_transactions(
-    a_role_that_sees_only_itself, other_session, monkeypatch
+    a_role_that_sees_only_itself, other_session
 ):
-    monkeypatch.setattr(present, "HELD_TRANSACTIONS", -1)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [[pid]] = cursor.execute("SELECT pg_backend_pid()")
         with a_role_that_sees_only_itself():
-            holders = stats.find_snapshot_holders("default")
+            holders = present.find_snapshot_holders(sql.on("default"), transactions=-1)
         cursor.execute("ROLLBACK")
     assert (pid, None) in [(holder.pid, holder.since) for holder in holders]
 

@@ -57,10 +57,15 @@ def build_services():
     return worker.services
 
 
+def count_overdue():
+    options = current.options_of("default", "default")["default"]
+    return current.count_overdue_leases(sql.on("default"), "default", options)[0]
+
+
 def read_facts(backend):
     counts, queues = current.count_by_status("default", backend), current.waiting("default", backend)
     running = {worker.id: worker.running for worker in current.workers("default", backend)}
-    return counts, queues, running, current.overdue_leases("default", backend)["default"][0]
+    return counts, queues, running, count_overdue()
 
 
 @pytest.mark.parametrize("backend", [None, "default"])
@@ -187,7 +192,7 @@ def test_the_leases_of_a_worker_that_has_died_since_the_survey_are_overdue():
     make_survey()
     a_worker(OTHER_WORKER, heartbeat_at=ago(1500))
     a_task(State.RUNNING, worker_id=OTHER_WORKER, lease_until=ago(900))
-    assert current.overdue_leases("default", None)["default"][0] == 1
+    assert count_overdue() == 1
 
 
 @pytest.mark.parametrize(
