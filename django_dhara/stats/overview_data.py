@@ -117,10 +117,10 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
         is_copy=read("origin", origin.is_copy),
         is_missing=partial(is_missing, alias),
     )
-    if functions := {failure.function for failure in find_failures(facts)}:
-        failed_runs = read("errors", failures.read_failed_runs, backend, functions, range_.seconds, jit="off")
-        facts = replace(facts, failed_runs=failed_runs)
-    data.facts, data.attention = facts, find_attention_items(facts)
+    functions = {failure.function for failure in find_failures(facts)}
+    failed_runs = read("errors", failures.read_failed_runs, backend, functions, range_.seconds, jit="off")
+    data.facts = replace(facts, failed_runs=failed_runs)
+    data.attention = find_attention_items(data.facts)
     return data
 
 

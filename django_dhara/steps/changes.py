@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from typing import Any
 
@@ -55,7 +55,7 @@ class Changes:
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Changes:
         differences = tuple((name, Difference[kind]) for name, kind in data["differences"])
-        return cls(**data | {"missed": tuple(data["missed"]), "differences": differences})
+        return replace(cls(**data), missed=tuple(data["missed"]), differences=differences)
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self) | {"differences": [(name, difference.name) for name, difference in self.differences]}
