@@ -26,9 +26,7 @@ from django.db import Error, InterfaceError, connections
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.errors import QueryCanceled
 
-from django_dhara import hooks
 from django_dhara.access.redaction import is_redacting
-from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.conf import Options, read_with_fallbacks
 from django_dhara.database import sql, tuning
@@ -38,8 +36,9 @@ from django_dhara.encoding.restore import BATCH, RowKey, restore
 from django_dhara.errors import PayloadError
 from django_dhara.flows import inputs
 from django_dhara.models.tasks import AWAITING, IN_LINE, SUSPECTED, WAITING
-from django_dhara.tasks import positions, registry
+from django_dhara.tasks import hooks, positions, registry
 from django_dhara.tasks.arguments import value_checks
+from django_dhara.tasks.backends import DatabaseBackend
 from django_dhara.tasks.sensitive import find_secrets
 
 #: The budgets of the second and the third pass. A call costs 1, and 1 more for each `BYTES_PER_COST` of its payload.
@@ -127,7 +126,7 @@ _COLLECTED = _Source("dhara_collected", "collected call", "''::text", "hashint8(
 _HAS_TABLE = "/* dhara:compare_tables */ SELECT to_regclass(%(table)s) IS NOT NULL"
 
 
-def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DharaBackend] = ()) -> Report:
+def compare(execute: sql.Execute, backend: str, options: Options, backends: Sequence[DatabaseBackend] = ()) -> Report:
     """Find the tasks and schedules that this code cannot run. `execute` must limit each query to `QUERY_SECONDS`.
 
     A deploy calls this before it migrates, so the queries use only columns that the previous release has.
@@ -207,7 +206,7 @@ class _Comparison:
             self._compare_calls()
             self._report_missing_rows()
 
-    def find_stranded(self, backends: Sequence[DharaBackend]) -> None:
+    def find_stranded(self, backends: Sequence[DatabaseBackend]) -> None:
         options = [read_with_fallbacks(each.alias, each.options) for each in backends]
         # "*" leaves out only the backend that has it.
         patterns = {name for each in options for name in each.unchecked_functions} - {"*"}

@@ -19,10 +19,10 @@ from django_dhara.database import sql
 from django_dhara.database.setup_errors import explain_setup_errors
 from django_dhara.encoding import calls, notes, payload, stored_options
 from django_dhara.errors import UnknownFunction
-from django_dhara.hooks import TENANT_SCHEMA, TENANTS, library_hooks
 from django_dhara.states import State
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.definition import copy_task as copy_task
+from django_dhara.tasks.hooks import TENANT_SCHEMA, TENANTS, library_hooks
 from django_dhara.tasks.options import NoDelay
 from django_dhara.tasks.results import TaskResult as TaskResult
 from django_dhara.tasks.results import describe_failure as describe_failure

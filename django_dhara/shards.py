@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import SynchronousOnlyOperation
 
+from django_dhara.backend import DharaBackend
 from django_dhara.compat import BaseTaskBackend, DjangoTask, task_backends
 from django_dhara.conf import shards as shard_options
 from django_dhara.database.blocking import blocking, explain
@@ -20,6 +21,7 @@ from django_dhara.tasks.shards import find_result
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
+    from django_dhara.tasks.limits import Rate
 
 __all__ = ["ShardedBackend", "current_database", "shard_for"]
 
@@ -79,6 +81,11 @@ class ShardedBackend(BaseTaskBackend):
         [call] = routing.route([self._own(Call(task, tuple(args), kwargs))])
         backend_of(call.task).collect(call.task, args, kwargs)
 
+    def token_delays(self, rate: Rate, key: str, timeout: float | None, cost: int) -> Iterable[float]:
+        """Take the tokens from the shard that the circumstances suggest; see `Rate.take()`."""
+        shard = task_backends[routing.infer_shard(self.alias, f"the rate {rate.name!r}")]
+        return shard.token_delays(rate, key, timeout, cost) if isinstance(shard, DharaBackend) else ()
+
     def _own(self, call: Call) -> Call:
         """Return the call for this backend, even if its task names another one."""
         _ = self.shards
@@ -97,12 +104,6 @@ class ShardedBackend(BaseTaskBackend):
         _ = self.shards
         result: TaskResult = find_result(result_id, self.alias)
         return result
-
-    def check(self, **kwargs: Any) -> list[Any]:
-        """Run the system checks for this backend; see `checks/shards.py`."""
-        from django_dhara.checks.shards import check_sharded_backend
-
-        return list(check_sharded_backend(self))
 
 
 @blocking()

@@ -15,7 +15,7 @@ from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
-from django_dhara.flows.operations import revivable_in_flow
+from django_dhara.operate.flows import revivable_in_flow
 from django_dhara.telemetry import log_lines
 
 _TAG = "flows"

@@ -20,7 +20,7 @@ from django_dhara.tasks.backends import dhara_backends
 
 def backends() -> list[DharaBackend]:
     """Return the Dhara backends, in the order of the TASKS setting."""
-    return list(dhara_backends())
+    return [backend for backend in dhara_backends() if isinstance(backend, DharaBackend)]
 
 
 def backend(alias: str | None) -> DharaBackend:

@@ -12,17 +12,16 @@ from datetime import UTC, datetime, timedelta
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
-from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
-from django_dhara import commands, conf, events, hooks, lifecycle, limits, schedules
+from django_dhara import commands, conf, events, lifecycle, limits, schedules
 from django_dhara.backend import QueueBackend
 from django_dhara.checks.undiscovered import check_undiscovered
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
-from django_dhara.tasks import Task, registry
+from django_dhara.tasks import Task, hooks, registry
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import dhara_backends
 from django_dhara.tasks.parameters import parameters_of
@@ -39,8 +38,6 @@ _RECENT_WINDOW = timedelta(minutes=2)
 
 def check_declared() -> Iterator[CheckMessage]:
     """Check all schedules, limits and subscribers of the project."""
-    if not apps.is_installed("django_dhara"):
-        return
     try:
         registry.discover_all()
     except Exception as error:  # noqa: BLE001 - importing a module can raise any exception

@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara import conf
-from django_dhara.checks.settings import belongs_to_backport, warn_of_unknown_key
+from django_dhara.checks.settings import warn_of_unknown_key
 from django_dhara.compat import is_callable, task_backends
 from django_dhara.conf import shards
 from django_dhara.tasks.routing import load_router
@@ -20,8 +20,6 @@ _HINT = "See docs/howto/shards.md."
 
 
 def check_sharded_backend(backend: Any) -> Iterator[CheckMessage]:
-    if belongs_to_backport(backend):
-        return
     try:
         options = shards.read(backend.alias)
     except ImproperlyConfigured as error:

@@ -9,17 +9,17 @@ from django.core.checks import CheckMessage, Error, Info, Warning
 from django.db import DatabaseError
 
 from django_dhara import conf
-from django_dhara.backend import DharaBackend
 from django_dhara.checks.steps import find_changed_steps
 from django_dhara.database import sql, tuning
 from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.mismatches import QUERY_SECONDS, REMEDIES, Mismatch, compare
+from django_dhara.tasks.backends import DatabaseBackend
 
 _IDS = {"function": "dhara.E024", "signature": "dhara.E025", "type": "dhara.E026", "backend": "dhara.E028"}
 _KEEP_STEPS = "They would die when they wake. Keep their old path, depending on context.task_result.enqueued_at."
 
 
-def check_waiting_calls(database: str, backends: Sequence[DharaBackend]) -> Iterator[CheckMessage]:
+def check_waiting_calls(database: str, backends: Sequence[DatabaseBackend]) -> Iterator[CheckMessage]:
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with tuning.time_limit(database, QUERY_SECONDS, jit="off"):
             return sql.on(database)(statement, parameters)

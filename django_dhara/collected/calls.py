@@ -9,7 +9,7 @@ from datetime import timedelta
 from hashlib import blake2b
 from typing import Any
 
-from django_dhara import hooks, locales
+from django_dhara import locales
 from django_dhara.collected.values import comparable
 from django_dhara.compat import InvalidTask
 from django_dhara.conf import Options
@@ -19,7 +19,7 @@ from django_dhara.encoding import stored_options
 from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.payload import Encoded
 from django_dhara.errors import ArgumentsError, PayloadError, PayloadTooLarge
-from django_dhara.tasks import Task, scopes
+from django_dhara.tasks import Task, hooks, scopes
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.collect import Collect

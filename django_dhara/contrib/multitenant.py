@@ -14,7 +14,8 @@ from django_multitenant import settings as library_settings
 from django_multitenant import utils
 
 from django_dhara.errors import Discard, PayloadTypeError
-from django_dhara.hooks import Hook, on_sync_thread
+from django_dhara.hooks import Hook
+from django_dhara.tasks.hooks import on_sync_thread
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask

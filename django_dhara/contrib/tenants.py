@@ -10,7 +10,8 @@ from django.db import connections
 from django_tenants import utils
 
 from django_dhara.errors import Discard
-from django_dhara.hooks import TENANT_SCHEMA, Hook, on_sync_thread
+from django_dhara.hooks import Hook
+from django_dhara.tasks.hooks import TENANT_SCHEMA, on_sync_thread
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask

@@ -115,7 +115,7 @@ class AtomicGuard:
         """A COMMIT on the driver's own connection cannot be prevented, but a retry that repeats its writes can."""
         if self._connection is None or (raw := (state := state_of(self._connection)).session) is None:
             return
-        is_cut_off = state.usage is not None and state.usage.run is not None and state.usage.run.cutoff is not None
+        is_cut_off = state.usage is not None and state.usage.is_cut_off
         if raw.pgconn.transaction_status == TransactionStatus.IDLE and not is_cut_off:
             self._refuse(
                 f"The function has ended its transaction on {self._database!r} through the database driver, so its "

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import Flag, IntEnum, auto
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import psycopg
 from django.db.backends.postgresql.base import DatabaseWrapper
@@ -19,7 +19,6 @@ from psycopg.pq import TransactionStatus
 
 if TYPE_CHECKING:
     from django_dhara.database.spare_connections import ReusableSession
-    from django_dhara.run.cutoff import Usage
 
 #: Session settings that the server reports to the client whenever they change (search_path since PostgreSQL 18).
 _REPORTED_SETTINGS = (
@@ -91,6 +90,15 @@ class Purpose(IntEnum):
     INTERRUPTS = auto()
 
 
+class UsageByRun(Protocol):
+    """How a run uses a connection. `Usage` in `run/cutoff.py` implements this."""
+
+    is_rolled_back: bool
+
+    @property
+    def is_cut_off(self) -> bool: ...
+
+
 class ConnectionState:
     """The state of one Django connection. Get it with `state_of()`."""
 
@@ -99,7 +107,7 @@ class ConnectionState:
         self._methods: dict[str, _WrappedMethod] = {}
         self._purposes: set[Purpose] = set()
         #: Which run uses the connection. It is None until a worker watches the connection.
-        self.usage: Usage | None = None
+        self.usage: UsageByRun | None = None
         #: The current session, if it may become a spare.
         self.reusable: ReusableSession | None = None
         #: Monotonic times at which the session was opened, and at which a run has last taken it over.

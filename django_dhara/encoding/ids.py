@@ -1,8 +1,10 @@
-"""Generates the ids of tasks, events and workers."""
+"""Generates the ids of tasks, events and workers, and reads a task's id."""
 
 from __future__ import annotations
 
 from uuid import UUID, uuid4
+
+from django_dhara.compat import TaskResultDoesNotExist
 
 try:
     from uuid import uuid7  # type: ignore[attr-defined]  # Python 3.14
@@ -22,3 +24,16 @@ def new_id_as_text() -> str:
 def new_worker_id() -> UUID:
     """Return a random UUID of version 8. The trigger of migration 0030 refuses claims with version 4."""
     return UUID(int=uuid4().int ^ (4 ^ 8) << 76)
+
+
+def to_task_id(task: object) -> UUID:
+    """Return the UUID of a task, given either its result or its id."""
+    task_id = getattr(task, "id", task)
+    if isinstance(task_id, UUID):
+        return task_id
+    if not isinstance(task_id, str):
+        raise TypeError(f"expected a task id or the result of enqueue(), not {type(task_id).__name__}.")
+    try:
+        return UUID(task_id)
+    except ValueError:
+        raise TaskResultDoesNotExist(task_id) from None

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from dataclasses import fields
 from operator import attrgetter
 
-from django_dhara import hooks
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.encoding import private
 from django_dhara.encoding.payload import Encoded
 from django_dhara.errors import PayloadError, PayloadTooLarge
 from django_dhara.flows import inputs
-from django_dhara.tasks import Call, Task
+from django_dhara.tasks import Call, Task, hooks
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import Backend
 from django_dhara.tasks.instances import check_instances

@@ -1,6 +1,6 @@
 """Flows: tasks that wait for other tasks.
 
-    operations.py  `chain()`, `batch()` and `Flow`
+    operations.py  `chain()` and `batch()`
     groups.py      lets the result of `chain()` or `batch()` stand for all of its tasks
     jobs.py        finds the subtasks and called tasks that are canceled and revived with a task
     inputs.py      passes the results of other tasks as arguments

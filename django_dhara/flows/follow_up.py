@@ -17,7 +17,7 @@ from django_dhara.models import Task
 from django_dhara.results import read_results
 from django_dhara.signals import has_active_receivers, send_signal, task_canceled
 from django_dhara.states import NOT_NEEDED
-from django_dhara.tasks.backends import backend_class, wake
+from django_dhara.tasks.backends import sender_for, wake
 
 #: The maximum time that a caller spends releasing and canceling waiting tasks. Any remaining work is left to the
 #: periodic sweep.
@@ -61,5 +61,5 @@ def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
 
 
 def announce_all(signal: Signal, database: str, ids: Sequence[UUID]) -> None:
-    for _, result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
-        send_signal(signal, backend_class(), task_result=result)
+    for row, result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
+        send_signal(signal, sender_for(row.backend), task_result=result)

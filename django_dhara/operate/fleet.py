@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import transaction
@@ -18,10 +18,7 @@ from django.db.models.functions import Greatest, Now
 from django_dhara.database import sql
 from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
 from django_dhara.tasks import registry
-from django_dhara.tasks.backends import wake_at_commit
-
-if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
+from django_dhara.tasks.backends import Backend, wake_at_commit
 
 # ------------------------------------------------------------------------------------------------------------- workers
 
@@ -208,7 +205,7 @@ SELECT 1 FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND queue = %
 """
 
 
-def is_known(backend: DharaBackend, queue: str) -> bool:
+def is_known(backend: Backend, queue: str) -> bool:
     """Return whether anything uses a queue with this name. If not, the name may be misspelled.
 
     It checks QUEUES, task functions, waiting and running tasks, the options of workers, and the statistics.

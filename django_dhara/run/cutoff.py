@@ -22,13 +22,13 @@ from contextvars import Context, ContextVar
 from copy import copy
 from functools import cache, partial, wraps
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import psycopg
 from django.db import Error, InternalError
 
 from django_dhara.database import abort, commits, failover
-from django_dhara.database.connection_state import state_of
+from django_dhara.database.connection_state import ConnectionState, state_of
 from django_dhara.errors import LeaseLost, TaskCanceled, TaskTimeout, exception_chain
 from django_dhara.logs.effects import current_effects
 from django_dhara.logs.warn import new_warning
@@ -189,6 +189,10 @@ class Usage:
         self._is_aborted = False
 
     @property
+    def is_cut_off(self) -> bool:
+        return self.run is not None and self.run.cutoff is not None
+
+    @property
     def pool_size(self) -> int:
         """The maximum size of the pool from which the session comes, or 0."""
         pool = self.connection.connection is not None and getattr(self.connection, "pool", None)
@@ -264,8 +268,13 @@ def find_exhausted_pool(runs: Iterable[Run]) -> str | None:
     return next((alias for (alias, size), count in held.items() if 0 < size <= count), None)
 
 
+def find_usage(state: ConnectionState) -> Usage | None:
+    """Return the usage of a connection, or None if no worker watches the connection."""
+    return cast("Usage | None", state.usage)
+
+
 def usage_of(connection: Any) -> Usage:
-    usage = state_of(connection).usage
+    usage = find_usage(state_of(connection))
     assert usage is not None
     return usage
 
@@ -275,7 +284,7 @@ def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
     usage = usage_of(connection)
     try:
         usage.before_statement()
-        run = usage.run if usage.run is not None and usage.run.cutoff is not None else None
+        run = usage.run if usage.is_cut_off else None
         if (run or usage.is_rolled_back) and not connection.in_atomic_block:
             with commits.rollback_on_error(connection):
                 if usage.is_rolled_back:

@@ -15,16 +15,16 @@ from psycopg.pq import TransactionStatus
 from django_dhara.database.connection_state import state_of
 from django_dhara.database.transactions import is_open
 from django_dhara.errors import Discard
-from django_dhara.hooks import TENANT_HOOKS, Hook, on_sync_thread
 from django_dhara.run.context import Context
 from django_dhara.tasks import registry
 from django_dhara.tasks.celery_hints import is_celery_function
+from django_dhara.tasks.hooks import TENANT_HOOKS, AnyHook, on_sync_thread
 
 if TYPE_CHECKING:
     from django_dhara.run.state import Run
 
 
-def enter_hook(stack: ExitStack, hook: Hook, run: Run) -> None:
+def enter_hook(stack: ExitStack, hook: AnyHook[Context], run: Run) -> None:
     """Enter the hook's `around_run()`.
 
     Raises:
@@ -37,9 +37,9 @@ def enter_hook(stack: ExitStack, hook: Hook, run: Run) -> None:
         stack.enter_context(_requiring_commit(hook, database))
 
 
-async def aenter_hook(stack: AsyncExitStack, hook: Hook, run: Run) -> None:
+async def aenter_hook(stack: AsyncExitStack, hook: AnyHook[Context], run: Run) -> None:
     """Like `enter_hook()`, for `around_async_run()`. Only a hook that overrides it can reach the database."""
-    is_examined = type(hook).around_async_run is not Hook.around_async_run and _name(hook) not in TENANT_HOOKS
+    is_examined = type(hook).around_async_run is not AnyHook.around_async_run and _name(hook) not in TENANT_HOOKS
     before = await sync_to_async(_open_databases)() if is_examined else set()
     try:
         await stack.enter_async_context(hook.around_async_run(Context(run)))
@@ -57,7 +57,7 @@ def _open_databases() -> set[str]:
     return {connection.alias for connection in connections.all(initialized_only=True) if is_open(connection)}
 
 
-def _check_allowed(hook: Hook, run: Run, database: str) -> None:
+def _check_allowed(hook: AnyHook[Context], run: Run, database: str) -> None:
     problem = f"The hook {_name(hook)} has opened a transaction on the database {database!r}"
     if _may_have_steps(run):
         raise Discard(
@@ -78,7 +78,7 @@ def _may_have_steps(run: Run) -> bool:
 
 
 @contextmanager
-def _requiring_commit(hook: Hook, database: str) -> Iterator[None]:
+def _requiring_commit(hook: AnyHook[Context], database: str) -> Iterator[None]:
     """Fail the run if the function has caught a database error. The hook would roll back without an exception."""
     yield
     connection: Any = connections[database]
@@ -90,5 +90,5 @@ def _requiring_commit(hook: Hook, database: str) -> Iterator[None]:
         )
 
 
-def _name(hook: Hook) -> str:
+def _name(hook: AnyHook[Context]) -> str:
     return f"{type(hook).__module__}.{type(hook).__qualname__}"

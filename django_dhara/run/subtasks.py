@@ -12,7 +12,7 @@ from django_dhara.logs.effects import untracked
 from django_dhara.logs.warn import warn
 from django_dhara.operate.tasks import cancel_late_parts
 from django_dhara.signals import current_task
-from django_dhara.tasks.backends import backend_class
+from django_dhara.tasks.backends import DatabaseBackend
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
@@ -62,12 +62,12 @@ def _check_at_commit(run: Run) -> None:
             run.has_new_parts = False
             _cancel_late_parts(run)
 
-    if isinstance(task_backends[run.alias], backend_class()):
+    if isinstance(task_backends[run.alias], DatabaseBackend):
         transaction.on_commit(check, using=run.options.database, robust=True)
 
 
 def _cancel_late_parts(run: Run) -> None:
-    if isinstance(task_backends[run.alias], backend_class()):
+    if isinstance(task_backends[run.alias], DatabaseBackend):
         cancel_late_parts(run.options.database, [run.claim.id])
 
 

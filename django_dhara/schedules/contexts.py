@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 
-from django_dhara import hooks, locales
+from django_dhara import locales
 from django_dhara.compat import DjangoTask
 from django_dhara.conf import Options
 from django_dhara.database.setup_errors import explain_setup_errors
@@ -26,7 +26,7 @@ from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
 from django_dhara.results import missing_task
 from django_dhara.schedules.define import CONTEXT, MAX_METADATA_BYTES, SCOPE, Definition
-from django_dhara.tasks import scopes
+from django_dhara.tasks import hooks, scopes
 from django_dhara.tasks.backends import Backend
 
 if TYPE_CHECKING:

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from django_dhara import hooks
 from django_dhara.database import sql
 from django_dhara.database.blocking import blocking
 from django_dhara.database.setup_errors import explain_setup_errors
@@ -20,7 +19,7 @@ from django_dhara.database.transactions import atomic_enqueue
 from django_dhara.errors import ScheduleError, ShardError
 from django_dhara.schedules import contexts, owners
 from django_dhara.schedules.define import build_definition, define, is_declared
-from django_dhara.tasks import Call, registry, routing, shards
+from django_dhara.tasks import Call, hooks, registry, routing, shards
 from django_dhara.tasks.backends import Backend, backend_of, get_dhara_backend, wake_at_commit
 from django_dhara.tasks.recurrence import Times, cron, every, to_recurrence
 from django_dhara.telemetry import log_lines

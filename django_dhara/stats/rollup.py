@@ -7,8 +7,8 @@ is lost or counted twice, even if several workers run it at once or one of them 
 from __future__ import annotations
 
 from django_dhara.database.sql import Execute
+from django_dhara.limits.rate_tokens import END_STREAKS
 from django_dhara.stats.record import COUNTED, merge_histograms_sql, upsert_assignments
-from django_dhara.stats.throttled import END_STREAKS
 
 #: How long one-minute, 15-minute and two-hour rows are kept. Charts use one-minute rows for up to an hour and 15-minute
 #: rows for up to a day, so the rows are kept a little longer than that.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext as _
 
-from django_dhara.limits.rate_tokens import STREAK_GAP, STREAK_KEY, has_runs_sql
+from django_dhara.limits.rate_tokens import HAS_COMPLETED, STREAK_GAP, STREAK_KEY, has_runs_sql
 from django_dhara.models import Minute
 from django_dhara.stats.attention_items import CRITICAL
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from django_dhara.stats.endings import Ended
     from django_dhara.stats.held_problems import HeldSummary
 
-_HAS_COMPLETED = has_runs_sql("completed", "streak.counted_at + interval '1 min'")
 _RECENT_START = "greatest(statement_timestamp() - interval '3 min', streak.counted_at + interval '1 min')"
 #: Selects the streaks that have lasted three minutes, with three throttles or a long one. Runs that were under way at a
 #: streak's start may have completed after it. The last column says if the function still snoozes.
@@ -27,12 +26,8 @@ FROM dhara_limit_key AS streak
 WHERE key = '{STREAK_KEY}' AND split_part(backend, E'\\t', 1) = %(backend)s
   AND least(throttled_until, statement_timestamp()) >= counted_at + interval '3 min'
   AND tokens >= 3 AND throttled_until + {STREAK_GAP} > statement_timestamp()
-  AND NOT {_HAS_COMPLETED}
+  AND NOT {HAS_COMPLETED}
 ORDER BY counted_at LIMIT 100
-"""
-#: Deletes the streaks that a completed run has ended, before the statistics of that minute are merged.
-END_STREAKS = f"""/* dhara:end_streaks */
-DELETE FROM dhara_limit_key AS streak WHERE key = '{STREAK_KEY}' AND {_HAS_COMPLETED} RETURNING 1
 """
 
 

@@ -2,10 +2,11 @@
 
 definition.py      `@task`, `Task` and `Call`
 results.py         `TaskResult`
+flow.py            `Flow`
 static_types.py    the types of `@task` and `@on` for mypy and pyright
 options.py         converts and checks the options of `@task` and `using()`
 backoff.py         the type of `backoff=`, and the policy that a plain duration stands for
-limits.py          `Limit` and `Rate`
+limits.py          `Limit`, `Rate` and `Breaker`
 limit_keys.py      builds and parses the limit keys of a call
 unique.py          `Unique`, and the key of a call
 collect.py         `Collect`
@@ -16,6 +17,7 @@ arguments.py       checks the arguments of a call against the function
 parameters.py      the names and positions of the parameters of task functions
 positions.py       notices that a deploy has moved positional arguments
 sensitive.py       finds the secrets among the arguments of a call
+hooks.py           loads hooks, and collects their metadata
 scopes.py          the scope of keys, such as a tenant
 after.py           the value of `using(after=..., when=...)`
 calls.py           `enqueue_many()`

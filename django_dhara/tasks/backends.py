@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 from uuid import UUID
 
 from django.conf import settings
@@ -20,9 +20,7 @@ from django_dhara.compat import BaseTaskBackend, DjangoTask, task_backends
 from django_dhara.database import notify
 
 if TYPE_CHECKING:
-    from django_dhara.backend import DharaBackend
-    from django_dhara.tasks import Call, scopes
-    from django_dhara.tasks.results import TaskResult
+    from django_dhara.tasks import scopes
 
 
 class Backend(BaseTaskBackend):
@@ -36,12 +34,20 @@ class Backend(BaseTaskBackend):
         """
         return conf.read_options(self.alias, self.options)
 
-    def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
-        """Enqueue calls and return their results in the same order."""
+    def enqueue_many(self, calls: Iterable[Any]) -> Sequence[TaskResult]:
+        """Enqueue instances of `Call`, and return their results in the same order."""
         raise NotImplementedError
 
     def find_by_key(self, functions: Sequence[str], key: str, scope: scopes.Scope | None = None) -> UUID | None:
         """Return the id of the newest task that has one of these function names and this key in this scope."""
+        raise NotImplementedError
+
+
+class DatabaseBackend(Backend):
+    """The interface of `DharaBackend`, by which the lower layers tell it from the other backends in TASKS."""
+
+    def change_flow(self, verb: Literal["cancel", "revive", "delete"], member: UUID) -> int:
+        """Change the tasks of a flow, and return their number; see `Flow`."""
         raise NotImplementedError
 
 
@@ -55,7 +61,7 @@ def configured_databases() -> Iterator[tuple[str, str]]:
     """Yield the alias of each DharaBackend in TASKS with the alias of its database, without creating the backend."""
     for alias, parameters in getattr(settings, "TASKS", {}).items():
         try:
-            if issubclass(import_string(parameters["BACKEND"]), backend_class()):
+            if issubclass(import_string(parameters["BACKEND"]), DatabaseBackend):
                 yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
             # Skip a misconfigured backend, so that the others stay usable. The system checks report it.
@@ -81,37 +87,33 @@ def wake_at_commit(database: str, alias: str, queue: str) -> None:
     transaction.on_commit(lambda: wake(database, alias, queue), using=database, robust=True)
 
 
-def dhara_backends() -> Iterator[DharaBackend]:
+def dhara_backends() -> Iterator[DatabaseBackend]:
     """Return all DharaBackends in TASKS."""
     for backend in task_backends.all():
-        if isinstance(backend, backend_class()):
+        if isinstance(backend, DatabaseBackend):
             yield backend
 
 
-def get_dhara_backend(alias: str) -> DharaBackend:
+def get_dhara_backend(alias: str) -> DatabaseBackend:
     """Return the backend with this alias in TASKS.
 
     Raises:
         TypeError: it is not a DharaBackend.
     """
     backend = task_backends[alias]
-    if not isinstance(backend, backend_class()):
+    if not isinstance(backend, DatabaseBackend):
         raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, not DharaBackend.")
     return backend
 
 
-def backend_class() -> type[DharaBackend]:
-    """Return `DharaBackend`, for `isinstance` checks and as a signal sender.
-
-    The class is imported lazily to avoid a circular import.
-    """
-    from django_dhara.backend import DharaBackend
-
-    return DharaBackend
+def sender_for(alias: str) -> type[DatabaseBackend] | None:
+    """Return the sender of signals about a stored task: the class of its backend, if this project has that backend."""
+    classes = {backend.alias: type(backend) for backend in dhara_backends()}
+    return classes.get(alias) or next(iter(classes.values()), None)
 
 
 def wake(database: str, alias: str, queue: str) -> None:
     """Wake the workers of a queue, if this project has the backend `alias`."""
     backend = next((candidate for candidate in task_backends.all() if candidate.alias == alias), None)
-    if isinstance(backend, backend_class()) and backend.settings.notify:
+    if isinstance(backend, DatabaseBackend) and backend.settings.notify:
         notify.send(database, alias, [queue])

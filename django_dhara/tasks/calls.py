@@ -16,8 +16,8 @@ from django_dhara.tasks import registry, scopes, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import Backend, backend_of
 from django_dhara.tasks.definition import Call, Task
+from django_dhara.tasks.results import R
 from django_dhara.tasks.routing import on_shard, route
-from django_dhara.tasks.static_types import R
 
 if TYPE_CHECKING:
     from django_dhara.tasks.results import TaskResult
@@ -91,19 +91,6 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
             raise TypeError(f"{task.module_path} cannot wait for other tasks: decorate it with django_dhara.task.")
         copies[key] = task.using(after=[task.after, upstreams] if task.after and upstreams else upstreams, when=when)
     return [replace(call, task=copies[id(call.task)]) for call in calls]
-
-
-def to_task_id(task: object) -> UUID:
-    """Return the UUID of a task, given either its result or its id."""
-    task_id = getattr(task, "id", task)
-    if isinstance(task_id, UUID):
-        return task_id
-    if not isinstance(task_id, str):
-        raise TypeError(f"expected a task id or the result of enqueue(), not {type(task_id).__name__}.")
-    try:
-        return UUID(task_id)
-    except ValueError:
-        raise TaskResultDoesNotExist(task_id) from None
 
 
 def resolve_key(task: Any, key: object, alias: str, place: str) -> tuple[Any, str]:

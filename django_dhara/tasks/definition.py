@@ -14,7 +14,6 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.utils.module_loading import import_string
 
-from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
@@ -22,7 +21,7 @@ from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
 from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import ScheduleError
-from django_dhara.tasks import celery_hints, registry
+from django_dhara.tasks import celery_hints, hooks, registry
 from django_dhara.tasks.after import After, When, to_after
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import backend_of
@@ -37,7 +36,8 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
-from django_dhara.tasks.static_types import P, R, TaskOptions
+from django_dhara.tasks.results import R
+from django_dhara.tasks.static_types import P, TaskOptions
 
 if TYPE_CHECKING:
     from django_dhara.tasks.collect import Collect

@@ -17,7 +17,7 @@ from django_dhara.encoding.payload import Types
 from django_dhara.encoding.typed import to_plain
 
 if TYPE_CHECKING:
-    from django_dhara.tasks import Task
+    from django_dhara.tasks.definition import Task
     from django_dhara.tasks.limits import AnyLimit
 
 #: The column `line` is indexed, and PostgreSQL limits an index entry to about 2,700 bytes. A value that is too long is

@@ -12,24 +12,25 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import copy
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
 from inspect import iscoroutinefunction
-from math import isnan
+from math import isnan, nan
 from typing import Any, cast
 
 from asgiref.sync import sync_to_async
 
-from django_dhara.compat import DjangoTask, is_callable
+from django_dhara.compat import DjangoTask, is_callable, task_backends
 from django_dhara.database.blocking import blocking
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import Cancel, DharaError, Discard, Snooze, SoftTimeout, TaskTimeout, exception_chain
-from django_dhara.tasks import registry
+from django_dhara.tasks import registry, shards
 from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
-from django_dhara.tasks.options import LimitOption, TaskLimits
+from django_dhara.tasks.options import MAX_DELAY, LimitOption, TaskLimits
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
@@ -87,9 +88,7 @@ class AnyLimit(LimitOption):
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
             key: the `per` value to throttle. Required if the limit has `per`.
         """
-        from django_dhara.limits import rate_tokens
-
-        rate_tokens.throttle(backend, [self._make_key(key)], seconds)
+        throttle_keys(backend, [self._make_key(key)], seconds)
 
     def _make_key(self, value: object) -> str:
         if not self.name:
@@ -189,14 +188,14 @@ class Rate(AnyLimit):
     def _token_delays(
         self, key: object, cost: int, timeout: float | timedelta | None, backend: str
     ) -> Generator[float, None, None]:
-        from django_dhara.limits import rate_tokens
-
         seconds = None if timeout is None else to_seconds(timeout)
         if seconds is not None and isnan(seconds):
             raise ValueError(f"timeout must be a number of seconds, a timedelta or None, not {timeout!r}.")
         if type(cost) is not int or not 0 <= cost <= MAX_NUMBER:
             raise ValueError(f"cost must be a whole number from 0 to {MAX_NUMBER:,}, not {cost!r}.")
-        return rate_tokens.waits(backend, self, self._make_key(key), seconds, cost)
+        limit_key = self._make_key(key)
+        if token_delays := getattr(task_backends[backend], "token_delays", None):  # other backends enforce no rates
+            yield from token_delays(self, limit_key, seconds, cost)
 
 
 class Breaker(AnyLimit):
@@ -252,6 +251,42 @@ class Breaker(AnyLimit):
             return issubclass(type(error), (TaskTimeout, SoftTimeout, *named))
         predicates = [each for each in self.on if not isinstance(each, type) and issubclass(type(error), Exception)]
         return issubclass(type(error), self.classes) or any(_ask(each, error, report) for each in predicates)
+
+
+def throttle_keys(alias: str, keys: Sequence[str], delay: object) -> None:
+    """Prevent tasks with these keys from starting for `delay`, which is parsed by `throttle_seconds()`."""
+    seconds = throttle_seconds(delay)
+
+    def throttle(shard: str) -> None:
+        if keep_throttle := getattr(task_backends[shard], "keep_throttle", None):
+            keep_throttle(keys, seconds)
+
+    shards.on_each(shards.expand(alias), throttle)
+
+
+def throttle_seconds(delay: object) -> float:
+    """Convert seconds, a timedelta or the value of a Retry-After header to seconds.
+
+    Raises:
+        ValueError: `delay` is none of these.
+    """
+    seconds = _parse_retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
+    if not 0 <= seconds <= MAX_DELAY.total_seconds():
+        raise ValueError(
+            "throttle() requires a non-negative number of seconds, a timedelta or the value of a Retry-After header, "
+            f"not {delay!r}."
+        )
+    return seconds
+
+
+def _parse_retry_after(header: str) -> float:
+    """Parse a Retry-After header: seconds, or an HTTP date (always in UTC). Returns NaN for any other text."""
+    with suppress(ValueError):
+        return float(header)
+    with suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(header)
+        return max((date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds(), 0.0)
+    return nan
 
 
 def _is_error_test(value: object) -> bool:

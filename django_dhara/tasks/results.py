@@ -24,12 +24,20 @@ from django_dhara.humanize import strip_isolates
 from django_dhara.states import ERASED, State
 from django_dhara.tasks import celery_hints
 from django_dhara.tasks.backends import backend_of
-from django_dhara.tasks.static_types import R
+from django_dhara.tasks.flow import Flow
 from django_dhara.telemetry.task_warnings import TaskWarning
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar  # for the default; see `static_types.py`
+
     from django_dhara import models
-    from django_dhara.flows import Flow
+
+    #: The function's return type. For an `async def` function, this is the type of the awaited value.
+    R = TypeVar("R", default=Any, covariant=True)  # noqa: PLC0105  # the reference shows this name
+else:
+    from typing import TypeVar
+
+    R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 #: The fields that `TaskResult.refresh()` updates.
 _REFRESHED_FIELDS = (
@@ -159,8 +167,7 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
     @property
     def flow(self) -> Flow:
         """This task and all tasks that are connected to it by dependencies."""
-        flow: Flow = backend_of(self.task).flow_of(self)
-        return flow
+        return Flow(self)
 
     @blocking()
     def waits_for(self) -> str | None:

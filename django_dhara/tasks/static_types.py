@@ -4,30 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypedDict, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Protocol, TypedDict, overload
 
 if TYPE_CHECKING:
     # The defaults make a bare `Task` mean `Task[..., Any]`. `typing` does not support such defaults before Python 3.13,
     # but every type checker recognizes `typing_extensions`, even if it is not installed.
     from typing_extensions import ParamSpec, TypeVar
 
-    from django_dhara.run.context import Context
+    from django_dhara.compat import TaskContext
     from django_dhara.tasks.backoff import Backoff
     from django_dhara.tasks.collect import Collect
     from django_dhara.tasks.definition import Task
     from django_dhara.tasks.limits import AnyLimit
     from django_dhara.tasks.recurrence import Times
+    from django_dhara.tasks.results import R
     from django_dhara.tasks.unique import Unique
 
     #: The parameters of a task's function, without the context.
     P = ParamSpec("P", default=...)
-    #: The function's return type. For an `async def` function, this is the type of the awaited value.
-    R = TypeVar("R", default=Any, covariant=True)  # noqa: PLC0105  # the reference shows this name
 else:
-    from typing import ParamSpec, TypeVar
+    from typing import ParamSpec
 
     P = ParamSpec("P")
-    R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 
 class TaskOptions(TypedDict, total=False):
@@ -55,12 +53,14 @@ class TaskOptions(TypedDict, total=False):
 
 if TYPE_CHECKING:
     _TaskT = TypeVar("_TaskT", bound=Task)
+    #: The type of the function's first parameter: `Context`, or Django's base class of it.
+    _ContextT = TypeVar("_ContextT", bound=TaskContext | None, default=Any)
 
-    class ContextTask(Task[P, R]):
+    class ContextTask(Task[P, R], Generic[P, R, _ContextT]):
         """A task with `takes_context=True`. A worker supplies the context, but the caller of `call()` must pass it."""
 
-        def call(self, context: Context, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
-        async def acall(self, context: Context, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
+        def call(self, context: _ContextT, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
+        async def acall(self, context: _ContextT, /, *args: P.args, **kwargs: P.kwargs) -> R: ...  # type: ignore[override]
 
     class TaskDecorator(Protocol):
         """The type of the decorator that `task(...)` returns."""
@@ -75,10 +75,10 @@ if TYPE_CHECKING:
 
         @overload
         def __call__(
-            self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /
-        ) -> ContextTask[P, R]: ...
+            self, function: Callable[Concatenate[_ContextT, P], Coroutine[Any, Any, R]], /
+        ) -> ContextTask[P, R, _ContextT]: ...
         @overload
-        def __call__(self, function: Callable[Concatenate[Context, P], R], /) -> ContextTask[P, R]: ...
+        def __call__(self, function: Callable[Concatenate[_ContextT, P], R], /) -> ContextTask[P, R, _ContextT]: ...
 
     class SubscriberDecorator(Protocol):
         """The type of the decorator that `on(...)` returns."""

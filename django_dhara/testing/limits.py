@@ -10,11 +10,10 @@ from unittest import mock
 
 from django_dhara.encoding.typed import to_plain
 from django_dhara.enqueue.rows import build_row
-from django_dhara.limits import rate_tokens
 from django_dhara.limits.keys import format_key_value, split_key, split_line
 from django_dhara.limits.rules import make_rule
 from django_dhara.results import TaskResult
-from django_dhara.tasks import Call, registry
+from django_dhara.tasks import Call, limits, registry
 from django_dhara.tasks.limits import AnyLimit
 from django_dhara.tasks.shards import any_backend_of
 
@@ -63,7 +62,7 @@ def assert_throttles(
     __tracebackhide__ = True
     with _recording_throttles() as throttles:
         yield
-    expected = None if seconds is None else rate_tokens.throttle_seconds(seconds)
+    expected = None if seconds is None else limits.throttle_seconds(seconds)
     if not any(_matches(throttled_key, limit, key) and expected in (None, delay) for throttled_key, delay in throttles):
         duration = "" if expected is None else f" for {expected:g} s"
         actual = (
@@ -77,14 +76,14 @@ def assert_throttles(
 
 @contextmanager
 def _recording_throttles() -> Iterator[list[tuple[str, float]]]:
-    throttle = rate_tokens.throttle
+    throttle = limits.throttle_keys
     throttles: list[tuple[str, float]] = []
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        throttles.extend((key, rate_tokens.throttle_seconds(delay)) for key in keys)
+        throttles.extend((key, limits.throttle_seconds(delay)) for key in keys)
 
-    with mock.patch.object(rate_tokens, "throttle", record), mock.patch.dict(_recordings, {record: throttles}):
+    with mock.patch.object(limits, "throttle_keys", record), mock.patch.dict(_recordings, {record: throttles}):
         yield throttles
 
 
@@ -95,13 +94,13 @@ def keeping_throttles() -> Iterator[None]:
     In a TestCase, a rollback of the task's changes would also undo its throttles. In a worker, the throttles remain.
     """
     calls: list[tuple[Any, ...]] = []
-    throttle = rate_tokens.throttle
+    throttle = limits.throttle_keys
 
     def record(*arguments: Any) -> None:
         calls.append(arguments)
         throttle(*arguments)
 
-    with mock.patch.object(rate_tokens, "throttle", record):
+    with mock.patch.object(limits, "throttle_keys", record):
         yield
     for arguments in calls:
         # The original call has already raised this error in the task's function.
@@ -112,7 +111,7 @@ def keeping_throttles() -> Iterator[None]:
 def record_throttle(keys: Sequence[str], delay: Any) -> None:
     """Report a throttle to the open `assert_throttles()` blocks. Used for throttles that are not sent to a backend."""
     for throttles in _recordings.values():
-        throttles.extend((key, rate_tokens.throttle_seconds(delay)) for key in keys)
+        throttles.extend((key, limits.throttle_seconds(delay)) for key in keys)
 
 
 def _matches(limit_key: str, limit: AnyLimit | str | None, key: object) -> bool:

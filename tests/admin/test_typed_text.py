@@ -310,12 +310,12 @@ def test_the_end_of_a_pause_is_read_in_the_same_way(text, message):
 
 @pytest.mark.parametrize("name", ["default reports", "default;reports", '"default"'])
 def test_queues_that_are_not_separated_by_commas_are_refused(name):
-    from django_dhara.management.commands.dhara_worker import _select_queues
+    from django_dhara.management.worker_queues import select_queues
 
     options = {"queues": (), "exclude_queues": (name,)}
     with pytest.raises(CommandError, match="Did you mean default"):
-        _select_queues("default", set(), options)
-    assert _select_queues("default", {name}, options).exclude == (name,)
+        select_queues("default", set(), options)
+    assert select_queues("default", {name}, options).exclude == (name,)
 
 
 @pytest.mark.parametrize(

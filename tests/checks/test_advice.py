@@ -6,7 +6,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from django_dhara import conf
-from django_dhara.checks import settings as checks
+from django_dhara.checks import backends as checks
 from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from tests.app.tasks import add

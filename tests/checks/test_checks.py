@@ -6,7 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 from textwrap import dedent
-from types import SimpleNamespace
 
 import django
 import pytest
@@ -14,7 +13,8 @@ from django.core.checks import Error, Warning, run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from django_dhara.checks import settings as checks
+from django_dhara import checks
+from django_dhara.checks import server as server_checks
 from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.tasks import registry, task
@@ -169,7 +169,7 @@ def test_the_database_is_checked_beside_another_mistake(tasks):
 def test_the_database_is_postgresql(tasks, add_database):
     add_database("lite", ENGINE="django.db.backends.sqlite3", NAME=":memory:")
     tasks(OPTIONS={"DATABASE": "lite"})
-    [message] = task_backends["default"].check()
+    [message] = checks.check_backends()
     assert message.id == "dhara.E008"
     assert "'django.db.backends.sqlite3'" in message.msg
     assert message.hint.startswith("Set DATABASES['lite']['ENGINE'] to 'django.db.backends.postgresql'")
@@ -312,7 +312,7 @@ def test_warns_about_a_queue_database_without_a_router(tasks, add_database):
     assert only_message().id == "dhara.W008"
 
 
-SOUND = checks.ServerSettings(18, False, "read committed", True, True, True, "")
+SOUND = server_checks.ServerSettings(18, False, "read committed", True, True, True, "")
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ SOUND = checks.ServerSettings(18, False, "read committed", True, True, True, "")
     ],
 )
 def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
-    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(**facts))
+    monkeypatch.setattr(server_checks, "_fetch_server_settings", lambda database: SOUND._replace(**facts))
     [message] = checks.check_databases(databases=["default"])
     assert message.id == id
     assert message.hint
@@ -335,26 +335,30 @@ def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
 
 
 def test_a_suitable_server_passes_before_the_first_migration(db, tasks, monkeypatch):
-    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(logged=None))
+    monkeypatch.setattr(server_checks, "_fetch_server_settings", lambda database: SOUND._replace(logged=None))
     assert list(checks.check_databases(databases=["default"])) == []
 
 
 def test_the_servers_own_isolation_level_is_asked(tasks, atomic_function, monkeypatch):
-    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read"))
+    monkeypatch.setattr(
+        server_checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read")
+    )
     [message] = checks.check_databases(databases=["default"])
     assert message.id == "dhara.E009"
     assert message.msg.startswith("default_transaction_isolation of the server of DATABASES['default']")
 
 
 def test_the_isolation_level_of_another_server_does_not_count(tasks, atomic_function, monkeypatch, settings):
-    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read"))
+    monkeypatch.setattr(
+        server_checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read")
+    )
     settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"DATABASE": "other"}}, "mail": {"BACKEND": BACKEND}}
     assert list(checks.check_databases(databases=["default"])) == []
 
 
 def test_a_server_is_asked_only_on_request(tasks, monkeypatch):
     asked = []
-    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: asked.append(database) or SOUND)
+    monkeypatch.setattr(server_checks, "_fetch_server_settings", lambda database: asked.append(database) or SOUND)
     run_checks()
     run_checks(databases=[])
     assert asked == []
@@ -364,13 +368,13 @@ def test_a_server_is_asked_only_on_request(tasks, monkeypatch):
 
 @pytest.mark.django_db
 def test_the_server_of_the_tests_answers(tasks):
-    server = checks._fetch_server_settings("default")
-    assert server.version >= checks.MIN_POSTGRESQL
+    server = server_checks._fetch_server_settings("default")
+    assert server.version >= server_checks.MIN_POSTGRESQL
     assert server[1:6] == (False, "read committed", True, True, True)
     with connections["default"].cursor() as cursor:
         cursor.execute("ALTER TABLE dhara_task SET (autovacuum_enabled = off)")
         cursor.execute("ALTER TABLE dhara_task SET UNLOGGED")
-    server = checks._fetch_server_settings("default")
+    server = server_checks._fetch_server_settings("default")
     assert (server.table_autovacuum, server.logged) == (False, False)
 
 
@@ -389,15 +393,11 @@ def test_an_old_django_without_the_backport_gets_an_install_hint(monkeypatch):
 
 
 @pytest.mark.parametrize("path", [BACKEND, "django_dhara.shards.ShardedBackend"])
-def test_a_backend_from_the_backports_handler_is_not_checked_twice(settings, monkeypatch, path):
+def test_a_backend_from_the_backports_handler_is_not_checked_twice(settings, path):
+    """The backport calls `check()` of a second set of backends, so only the app may report a mistake."""
     settings.TASKS = {"default": {"BACKEND": path, "OPTIONS": {"CONCURRENCY": 0}}}
-    backend = task_backends["default"]
-    assert backend.check()
-    handler = SimpleNamespace(all=lambda initialized_only: [backend])
-    with monkeypatch.context() as patch:
-        patch.setattr(django, "VERSION", (6, 1, 0, "final", 0))
-        patch.setitem(sys.modules, "django_tasks", SimpleNamespace(task_backends=handler))
-        assert backend.check() == []
+    assert len(list(checks.check_backends())) == 1
+    assert not task_backends["default"].check()
 
 
 # These tests run a small project in a subprocess, because the checks that are registered depend on what was imported.
@@ -482,8 +482,18 @@ def ids(text):
     return sorted(set(re.findall(r"dhara\.[EW]\d{3}", text)))
 
 
-FILES = "settings.py", "variables.py", "versions.py"
-SOURCE = "".join(Path(checks.__file__).with_name(name).read_text("utf-8") for name in FILES)
+FILES = [
+    "__init__",
+    "backends",
+    "connections",
+    "deployment",
+    "server",
+    "settings",
+    "variables",
+    "versions",
+    "../backend",
+]
+SOURCE = "".join((Path(checks.__file__).parent / f"{name}.py").read_text("utf-8") for name in FILES)
 
 
 def test_every_id_has_a_test():

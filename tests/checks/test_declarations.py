@@ -7,8 +7,7 @@ import django
 import pytest
 from django.utils import timezone
 
-from django_dhara import Limit, Rate, every
-from django_dhara.checks import settings as checks
+from django_dhara import Limit, Rate, checks, every
 from django_dhara.events import topics
 from django_dhara.events.topics import on
 from django_dhara.tasks import registry, task

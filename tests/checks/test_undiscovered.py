@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 
-from django_dhara.checks import settings as checks
+from django_dhara import checks
 from django_dhara.commands import definition
 from django_dhara.conf import project
 from django_dhara.events import topics

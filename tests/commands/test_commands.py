@@ -8,8 +8,7 @@ from dataclasses import dataclass
 import pytest
 from django.core.management import CommandError
 
-from django_dhara import chain, command, cron, on, schedules
-from django_dhara.checks import settings as checks
+from django_dhara import chain, checks, command, cron, on, schedules
 from django_dhara.commands import definition
 from django_dhara.compat import InvalidTask
 from django_dhara.errors import ArgumentsError, UnknownFunction

@@ -7,12 +7,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.urls import reverse
 
-from django_dhara import Topic, Unique, cancel, enqueue_many, hooks, on, publish, revive, schedules, send, task
+from django_dhara import Topic, Unique, cancel, enqueue_many, on, publish, revive, schedules, send, task
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import ArgumentsError, Cancel, Discard, IdempotencyConflict, KeyCanceled
 from django_dhara.events import topics
 from django_dhara.models import Task
-from django_dhara.tasks import registry
+from django_dhara.tasks import hooks, registry
 from django_dhara.testing import run_all
 from tests.app.tenancy import HOOK, Tenant, current, tasks_with_hook, tenant
 from tests.enqueue.slots import start_slot

@@ -22,6 +22,7 @@ from django.core.management.base import DjangoHelpFormatter
 from django.db import connection, connections
 
 from django_dhara import pause
+from django_dhara.management import several_workers, worker_process
 from django_dhara.management.commands import dhara_worker
 from django_dhara.management.supervisor import INTERRUPT
 from django_dhara.states import State
@@ -180,7 +181,8 @@ def scene(commits, monkeypatch, settings, tmp_path):
     a_task()
     pause("paused")
     monkeypatch.setattr(Worker, "run", lambda worker: 0)
-    monkeypatch.setattr(dhara_worker, "_end_process", sys.exit)
+    monkeypatch.setattr(worker_process, "end_process", sys.exit)
+    monkeypatch.setattr(several_workers, "end_process", sys.exit)
     # With any number after --supervisor, the worker would find its supervisor gone and stop the process of the tests.
     monkeypatch.setattr(dhara_worker, "stop_with", lambda supervisor: None)
     for variable in VARIABLES:

@@ -13,7 +13,8 @@ from django.db import connections
 from django_dhara.conf import Options
 from django_dhara.lifecycle.current import current_run
 from django_dhara.management import burst_rounds, worker_plan
-from django_dhara.management.commands.dhara_worker import Command, _build_arguments
+from django_dhara.management.commands.dhara_worker import Command
+from django_dhara.management.several_workers import _build_arguments
 from django_dhara.run import thread_safety
 
 BACKEND = "django_dhara.backend.DharaBackend"

@@ -20,7 +20,6 @@ from django.db.models import F
 
 from django_dhara import conf, doctor, results, schedules, task, tasks
 from django_dhara.api import routes  # noqa: F401 - the endpoints are listed in the order in which they are imported
-from django_dhara.checks import settings
 from django_dhara.events import topics
 from django_dhara.run import execution
 from django_dhara.tasks import recurrence, registry
@@ -105,7 +104,8 @@ def test_only_the_guarantees_and_the_pages_for_contributors_name_tests_and_drill
 
 def test_the_changelog_knows_the_newest_check_of_each_kind():
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    ids = sorted(set(re.findall(r"dhara\.[EW]\d{3}", Path(settings.__file__).read_text(encoding="utf-8"))))
+    source = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("django_dhara/checks/*.py"))
+    ids = sorted(set(re.findall(r"dhara\.[EW]\d{3}", source)))
     assert f"`{max(id for id in ids if '.E' in id)}`" in changelog
     assert f"`{max(id for id in ids if '.W' in id)}`" in changelog
 

@@ -1019,7 +1019,7 @@ def test_djangos_small_utilities():
 # ---------------------------------------------------------------------------------------- frames recognized by name
 
 
-@relies_on("Django", "co_name", "checks/settings.py")
+@relies_on("Django", "co_name", "checks/server.py")
 def test_the_callers_of_a_system_check_have_known_names():
     """Waiting tasks fail `manage.py check`, but not `migrate` or the tests. A check is not told who runs it."""
     from django.test.runner import DiscoverRunner

@@ -15,19 +15,19 @@ pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 PACKAGE = Path(__file__).resolve().parents[2] / "django_dhara"
 #: The modules that a site with the admin and one task imports, by package. Add one only if every site needs it.
 AT_START = {
-    "": "apps backend compat durations errors hooks humanize lazy locales results signals states",
+    "": "apps backend compat durations errors humanize lazy locales results signals states",
     "admin": "entries registration",
-    "checks": "settings",
+    "checks": "",
     "conf": "cores default_backend options problems project routes shards values",
     "database": "atomic_guard blocking connection_state direct link_sql locking notify ownership prepared sql "
     "transactions views",
     "encoding": "annotations calls classes hints ids jsonb notes ordered payload records restore snapshots "
     "stored_options tracebacks typed",
-    "flows": "groups inputs operations tally",
+    "flows": "inputs tally",
     "mail": "checks options",
     "models": "alerts bounds collected events flows limits logs records retention schedules statistics steps tasks "
     "unique workers",
-    "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery instances "
+    "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery flow hooks instances "
     "options parameters registry results routing scopes shards static_types",
     "telemetry": "counters floods log_lines log_receivers optimizations task_warnings tracing",
 }
@@ -70,7 +70,7 @@ def test_no_package_that_is_imported_late_imports_its_own_modules():
         if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(f"django_dhara.{package}.")
     }
     late = {package for package in eager if not package.startswith(SINGLE_THREADED)}
-    assert late == {"admin", "checks", "conf", "models", "tasks"}
+    assert late == {"admin", "conf", "models", "tasks"}
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,11 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import DataError, connection, connections, transaction
 
-from django_dhara import hooks, task
+from django_dhara import task
 from django_dhara.compat import task_backends
+from django_dhara.hooks import Hook
 from django_dhara.lifecycle import QueueSelection
+from django_dhara.tasks import hooks
 from django_dhara.testing import run_all
 from django_dhara.worker import Worker
 from tests.app.models import Effect
@@ -23,7 +25,7 @@ RECIPE = PAGE.partition("## Row-level security")[2].partition("\n## ")[0]
 CALLS = []
 
 
-class Opens(hooks.Hook):
+class Opens(Hook):
     database = "default"
 
     def around_run(self, context):
@@ -43,7 +45,7 @@ class OpensOther(Opens):
     database = "other"
 
 
-class RollsBack(hooks.Hook):
+class RollsBack(Hook):
     @contextmanager
     def around_run(self, context):
         with transaction.atomic():

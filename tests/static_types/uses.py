@@ -181,7 +181,9 @@ async def asynchronous(context: Context) -> None:
     await fetch.acall(7)  # wrong
 
 
-def with_context(context: Context) -> None:
+def with_context(context: Context, optional: Callable[[Context | None, int], int]) -> None:
+    assert_type(task(takes_context=True)(optional).enqueue(1), TaskResult[int])
+    crawl.call("context", 1)  # wrong, with stubs
     assert_type(crawl.enqueue(page=1), TaskResult[int])
     assert_type(poll.enqueue("/"), TaskResult[bool])
     assert_type(crawl.using(priority=1).call(context, 1), int)

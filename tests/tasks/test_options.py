@@ -15,7 +15,8 @@ from django.db import transaction
 from django.utils import timezone, translation
 
 from django_dhara import every, on, task
-from django_dhara.compat import InvalidTask, task_backends
+from django_dhara.checks import check_backends
+from django_dhara.compat import InvalidTask
 from django_dhara.database import sql
 from django_dhara.errors import SoftTimeout
 from django_dhara.models import Schedule, Task
@@ -103,7 +104,7 @@ def test_a_task_from_before_the_hook_runs_with_the_defaults(configure):
 def test_a_check_names_mistakes_in_hooks_and_routes(configure, options, told):
     configure(**options)
     task(send)
-    [found] = task_backends["default"].check()
+    [found] = check_backends()
     assert told in found.msg
 
 

@@ -8,12 +8,12 @@ from django.utils import timezone
 
 from django_dhara import Limit, Retry, Unique, cancel, enqueue_many, revive, task
 from django_dhara.database import sql
+from django_dhara.encoding.ids import to_task_id
 from django_dhara.errors import Discard, IsolationError
 from django_dhara.maintenance import pruner
 from django_dhara.models import Task, UniqueKey, UniqueStart
 from django_dhara.operate.tasks import change
 from django_dhara.states import REPLACED
-from django_dhara.tasks.calls import to_task_id
 from django_dhara.testing import run_all, run_one
 from tests.app.tasks import add
 from tests.support.polling import TIMEOUT

@@ -22,8 +22,8 @@ from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, forma
 from django_dhara.admin.text import unknown_backend_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
-from django_dhara.flows.operations import revivable_in_flow
 from django_dhara.operate.consequences import Consequences
+from django_dhara.operate.flows import revivable_in_flow
 from django_dhara.search import flow
 from django_dhara.states import FINAL, QUEUED, State
 

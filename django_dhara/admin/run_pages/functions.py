@@ -8,9 +8,8 @@ from inspect import cleandoc
 from typing import Any, NamedTuple
 
 from django_dhara.access.starts import follower_names, is_listed
-from django_dhara.backend import DharaBackend
 from django_dhara.tasks import celery_hints, parameters, registry
-from django_dhara.tasks.backends import get_dhara_backend
+from django_dhara.tasks.backends import DatabaseBackend, get_dhara_backend
 from django_dhara.tasks.shards import expand
 
 
@@ -34,7 +33,7 @@ def _is_offered(task: Any, followers: set[str]) -> bool:
     return is_listed(task) and bool(find_backend(expand(task.backend)[0]))
 
 
-def find_backend(alias: str) -> DharaBackend | None:
+def find_backend(alias: str) -> DatabaseBackend | None:
     """Return the backend with this alias, or None if TASKS has no such Dhara backend."""
     with suppress(Exception):  # the system checks report invalid settings
         return get_dhara_backend(alias)

@@ -25,11 +25,11 @@ from django_dhara.contrib.celery._unmapped import (
 )
 from django_dhara.contrib.celery.exceptions import NotSupported, TaskRevokedError, UncommittedTimeout
 from django_dhara.database.sql import chunks
+from django_dhara.encoding.ids import to_task_id
 from django_dhara.errors import NotCommitted, ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.states import State
 from django_dhara.tasks import registry
 from django_dhara.tasks.after import After, to_after
-from django_dhara.tasks.calls import to_task_id
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

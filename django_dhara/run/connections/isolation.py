@@ -32,7 +32,6 @@ from django.db.backends.signals import connection_created
 from django.urls import get_script_prefix, set_script_prefix
 from psycopg import Connection as PsycopgConnection
 
-from django_dhara import hooks
 from django_dhara.compat import task_backends
 from django_dhara.database import abort, failover, spare_connections
 from django_dhara.database.connection_state import Condition, Purpose, state_of
@@ -40,6 +39,7 @@ from django_dhara.database.transactions import has_uncommitted_writes
 from django_dhara.run import cutoff
 from django_dhara.run.connections import lost_writes, statements
 from django_dhara.run.state import Run
+from django_dhara.tasks import hooks
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
@@ -118,7 +118,7 @@ def _watch_connection(connection: Any, **kwargs: Any) -> None:
         lost_writes.watch_transactions(connection)
         _thread_state.lifetime = lifetime = _thread_state.lifetime or threading.Event()
         weakref.finalize(lifetime, _close_left_behind, weakref.ref(connection), os.getpid()).atexit = False
-    state.usage.begin_session()
+    cutoff.usage_of(connection).begin_session()
     if (raw := state.session) is not None:
         failover.watch(connection.alias, raw)
         abort.watch_client(connection.alias, raw)
@@ -142,7 +142,7 @@ def _close_left_behind(reference: Callable[[], Any], pid: int) -> None:
 def _take_over(connection: Any, ensure_connection: Callable[[], None]) -> None:
     """Wrap the method with which Django begins each query and transaction, to notice when another run does so."""
     run, state = cutoff.active_run.get(), state_of(connection)
-    usage = state.usage
+    usage = cutoff.find_usage(state)
     assert usage is not None
     # A thread that has not inherited a run's context is checked once whenever a run has begun.
     if run is not usage.run or (run is None and state.checked_at < _last_start):
@@ -178,7 +178,7 @@ def _must_replace(connection: Any, *, is_aborted: bool) -> bool:
 
 def _detach(connection: Any) -> None:
     """End the run's use of the connection. Do this before its session is closed or passed on."""
-    if (usage := state_of(connection).usage) is not None and usage.run is not None:
+    if (usage := cutoff.find_usage(state_of(connection))) is not None and usage.run is not None:
         usage.pass_to(None)
 
 
@@ -264,9 +264,9 @@ def before_run() -> None:
     for connection in _thread_state.known or connections.all(initialized_only=True):
         connection.queries_log.clear()  # `reset_queries()` would look the connections up again
         try:
-            if (state := state_of(connection)).usage and state.can_stay():
-                connection.health_check_done, state.usage.opener = False, None
-                state.usage.pass_to(cutoff.active_run.get())  # so that `_take_over()` does not check it again
+            if (usage := cutoff.find_usage(state := state_of(connection))) and state.can_stay():
+                connection.health_check_done, usage.opener = False, None
+                usage.pass_to(cutoff.active_run.get())  # so that `_take_over()` does not check it again
                 continue
             if state.condition(check_socket=True) & _UNUSABLE:
                 _force_close(connection)

@@ -97,7 +97,7 @@ def watch_queries(connection: BaseDatabaseWrapper) -> None:
 @direct.may_bypass
 def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     text, connection = text_of(sql), context["connection"]
-    usage = state_of(connection).usage or cutoff.Usage(connection)
+    usage = cutoff.find_usage(state_of(connection)) or cutoff.Usage(connection)
     try:
         usage.before_statement()
         if text.startswith(_SAVEPOINTS):  # `atomic()` must be able to clean up
