@@ -17,8 +17,9 @@ from django_dhara.checks.shards import check_sharded_backend
 from django_dhara.compat import task_backends
 from django_dhara.conf import project
 from django_dhara.conf.options import OPTION_NAMES
-from django_dhara.conf.shards import all_shards, sharded_backends
+from django_dhara.conf.shards import all_shards
 from django_dhara.models import Task
+from django_dhara.shards import ShardedBackend
 from django_dhara.tasks import hooks, registry
 from django_dhara.tasks.options import check_queue
 from django_dhara.tasks.shards import can_store
@@ -30,7 +31,7 @@ def check_backends() -> Iterator[CheckMessage]:
     for backend in task_backends.all():
         if isinstance(backend, DharaBackend):
             yield from check_backend(backend)
-        elif backend.alias in sharded_backends():
+        elif isinstance(backend, ShardedBackend):
             yield from check_sharded_backend(backend)
 
 

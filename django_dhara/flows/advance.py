@@ -8,6 +8,7 @@ from time import monotonic
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
+from django_dhara.database.tuning import JIT_ROWS
 from django_dhara.flows import links
 from django_dhara.flows.cycles import parts_in_cycles
 from django_dhara.flows.release import break_cycles, release
@@ -27,9 +28,13 @@ class Advance:
     Args:
         ended: the ids of tasks and task sets that may have ended.
         waiters: the ids of waiting tasks whose dependencies may now be met.
+        execute_large: if given, it runs the statements that have more than `JIT_ROWS` ids.
     """
 
-    def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
+    def __init__(
+        self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = (), *, execute_large: Execute | None = None
+    ) -> None:
+        self._execute_large = execute_large
         self.ended, self.waiters = set(ended), set(waiters)
         #: The parents (task sets or tasks) of members and subtasks that have just succeeded. A success changes the
         #: parent's status only if none of its other members or subtasks is unfinished.
@@ -52,15 +57,15 @@ class Advance:
     def step(self, execute: Execute) -> list[DecidedTask]:
         """Run the next SQL statement. If it fails, the periodic sweep does the work later."""
         if self.waiters:
-            decided_tasks = release(execute, _pop_batch(self.waiters))
+            decided_tasks = release(*self._pop_batch(execute, self.waiters))
             self.ended.update(task.id for task in decided_tasks if task.reason)
             return decided_tasks
         if self.suspended:
-            return wake_answered(execute, _pop_batch(self.suspended))
+            return wake_answered(*self._pop_batch(execute, self.suspended))
         if self.ended:
-            self.mark(execute, _pop_batch(self.ended))
+            self.mark(*self._pop_batch(execute, self.ended))
         else:
-            self.mark(execute, _pop_batch(self.progressed), if_done=True)
+            self.mark(*self._pop_batch(execute, self.progressed), if_done=True)
         return []
 
     def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
@@ -73,8 +78,8 @@ class Advance:
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
         """Cancel the subtasks in any dependency cycle reachable from these tasks, and queue the follow-up work."""
-        if ids and (parts := parts_in_cycles(execute, ids)):
-            canceled_tasks = break_cycles(execute, parts)
+        if ids and (parts := parts_in_cycles(self._execute_for(execute, ids), ids)):
+            canceled_tasks = break_cycles(self._execute_for(execute, parts), parts)
             self.decided += canceled_tasks
             self.ended.update(task.id for task in canceled_tasks)
 
@@ -86,8 +91,10 @@ class Advance:
         decided_tasks, self.decided = self.decided, []
         return decided_tasks
 
+    def _pop_batch(self, execute: Execute, ids: set[UUID]) -> tuple[Execute, list[UUID]]:
+        batch = list(islice(ids, BATCH))
+        ids.difference_update(batch)
+        return self._execute_for(execute, batch), batch
 
-def _pop_batch(ids: set[UUID]) -> list[UUID]:
-    batch = list(islice(ids, BATCH))
-    ids.difference_update(batch)
-    return batch
+    def _execute_for(self, execute: Execute, ids: list[UUID]) -> Execute:
+        return self._execute_large if self._execute_large and len(ids) > JIT_ROWS else execute

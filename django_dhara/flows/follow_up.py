@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any
 from uuid import UUID
 
 from django.dispatch import Signal
@@ -32,21 +31,15 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
         waiters: the ids of waiting tasks whose dependencies may now be met.
         parts: the ids of newly added subtasks, which are checked for cycles.
     """
-    advance = Advance(ended, waiters)
+    # Even one ended task may have thousands of waiters.
+    advance = Advance(ended, waiters, execute_large=partial(tuning.run_without_jit, database))
     if advance or parts:
-        execute = partial(_execute, database)
+        execute = sql.on(database)
         advance.break_cycles(execute, list(parts))
         decided_tasks = advance.run(execute, FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided_tasks if not task.reason}:
             wake(database, alias, queue)
         announce_decided(database, decided_tasks)
-
-
-def _execute(database: str, statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-    """Run a statement, without JIT if it has many ids. Even one ended task may have thousands of waiters."""
-    if str(parameters.get("id")).count(",") >= tuning.JIT_ROWS:
-        return tuning.run_without_jit(database, statement, parameters)
-    return sql.on(database)(statement, parameters)
 
 
 def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:

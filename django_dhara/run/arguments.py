@@ -26,8 +26,8 @@ def restore_arguments(run: Run) -> None:
     This runs inside the task's hooks, because a hook may select a tenant's schema. For an atomic task, it also runs
     inside the task's transaction.
     """
-    if run.typed_inputs:
-        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.typed_inputs, "values")
+    if run.inputs.typed:
+        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], run.inputs.typed, "values")
     may_continue = bool(run.claim.lease > 1 and run.task and run.task.takes_context)
     name = stored_options.collected_argument(run.claim.metadata)
     try:

@@ -30,20 +30,20 @@ _REPEATED = (
 
 def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
     backend, claim = cast("QueueBackend", task_backends[run.alias]), run.claim
-    if run.earlier_parts is None:
-        run.earlier_parts = backend.hash_parts(claim.id) if claim.lease > 1 and not run.is_atomic else set()
+    if run.activity.earlier_parts is None:
+        run.activity.earlier_parts = backend.hash_parts(claim.id) if claim.lease > 1 and not run.is_atomic else set()
     token = current_task.set(claim.id)  # a thread that the function has started may not know its task
     try:
         with untracked():
             added = backend.add_parts(*run.key, calls)
     finally:
         current_task.reset(token)
-    run.has_new_parts = True
+    run.activity.has_new_parts = True
     _check_at_commit(run)
-    if run.earlier_parts and not _is_intended(run):
+    if run.activity.earlier_parts and not _is_intended(run):
         new_ids = [result.id for result in added if not result.duplicate]
-        if run.earlier_parts & backend.hash_parts(claim.id, new_ids):
-            run.earlier_parts = set()
+        if run.activity.earlier_parts & backend.hash_parts(claim.id, new_ids):
+            run.activity.earlier_parts = set()
             log_lines.SUBTASKS_REPEATED.log_throttled(claim.function, task_id=claim.id, function=claim.function)
             warn(WarningKind.SUBTASKS_REPEATED, _REPEATED, run)
     return added
@@ -51,15 +51,15 @@ def add_subtasks(run: Run, calls: Sequence[Call]) -> Sequence[TaskResult]:
 
 def check_new_parts(run: Run) -> None:
     """If the task's job was canceled while this transaction added parts, cancel them before workers can see them."""
-    if run.has_new_parts:
+    if run.activity.has_new_parts:
         _cancel_late_parts(run)
         _check_at_commit(run)
 
 
 def _check_at_commit(run: Run) -> None:
     def check() -> None:
-        if run.has_new_parts:
-            run.has_new_parts = False
+        if run.activity.has_new_parts:
+            run.activity.has_new_parts = False
             _cancel_late_parts(run)
 
     if isinstance(task_backends[run.alias], DatabaseBackend):

@@ -21,6 +21,7 @@ from django_dhara.database import notify
 
 if TYPE_CHECKING:
     from django_dhara.tasks import scopes
+    from django_dhara.tasks.results import TaskResult
 
 
 class Backend(BaseTaskBackend):

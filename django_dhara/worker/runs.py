@@ -24,7 +24,7 @@ from django_dhara.run import cutoff, execution, stops
 from django_dhara.run.announcements import HeldException, clear_locals
 from django_dhara.run.host import background, stacks
 from django_dhara.run.processes.child_starter import ChildStarter
-from django_dhara.run.state import Reporter, Run
+from django_dhara.run.state import Refusal, Reporter, Run
 from django_dhara.run.stops import Place, Stop
 from django_dhara.run.threads import timeouts
 from django_dhara.states import Discarded, Failed, HandedBack, Outcome, TimedOut
@@ -226,7 +226,7 @@ class ClaimedRuns:
 
     def postpone_write(self, run: Run, seconds: float, *, is_hopeless: bool) -> None:
         """Delay an outcome that could not be written. If that is hopeless, its lease is allowed to expire."""
-        run.refused_until, run.is_hopeless = monotonic() + seconds, is_hopeless
+        run.refusal = Refusal(monotonic() + seconds, is_hopeless)
 
     # ------------------------------------------------------------------------------- cancellations, leases and timeouts
 
@@ -415,7 +415,7 @@ class ClaimedRuns:
 
     def to_renew(self, before: float) -> list[Run]:
         """Return the runs whose leases expire before the given monotonic time."""
-        return [run for run in self.runs if run.lease_ends < before and not run.is_hopeless]
+        return [run for run in self.runs if run.lease_ends < before and not run.refusal.is_hopeless]
 
     def show_stack(self, run: Run, callback: stacks.AnswerCallback) -> None:
         """Request the current stack of the run's function. It is passed to `callback`, possibly later."""

@@ -186,7 +186,7 @@ class Settler:
         endings = self._runs.endings
         if not error.is_overdue or len(runs) != 1 or _outcome_size(endings[run := runs[0]]) <= MAX_BYTES:
             return
-        self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=run.is_hopeless)
+        self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=run.refusal.is_hopeless)
         if endings.count_timeout(run) >= MAX_TIMEOUTS:
             log_lines.OUTCOME_MINIMAL.log_throttled(run.claim.id, task_id=run.claim.id, exc_info=error)
             self._runs.replace_ending(run, endings[run].minimal())
@@ -341,7 +341,7 @@ def select_batch(
     batch: list[Run] = []
     size = 0
     for run, ending in endings.items():
-        if run.refused_until > now or run in without:
+        if run.refusal.until > now or run in without:
             continue
         size += _outcome_size(ending)
         if batch and (size > MAX_BYTES or len(batch) >= most):

@@ -24,6 +24,7 @@ from django_dhara.lifecycle.current import current_run
 from django_dhara.logs import capture
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.run import execution
+from django_dhara.run.state import Inputs
 from django_dhara.search.conditions import conditions
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all
@@ -448,7 +449,7 @@ def test_secrets_that_come_from_other_tasks_are_masked(db):
 def test_a_follower_masks_the_secrets_of_its_task_although_it_has_logged_before(db):
     run = a_run()
     assert not run.secrets
-    run.followed = connect.enqueue("db", {}, "hunter-argument")
+    run.inputs = Inputs(followed=connect.enqueue("db", {}, "hunter-argument"))
     assert run.secrets.mask("hunter-argument") == "…"
 
 

@@ -5,9 +5,7 @@ from django.db import DatabaseError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
-from django_dhara import conf
-from django_dhara.checks import backends as checks
-from django_dhara.compat import task_backends
+from django_dhara import checks, conf
 from django_dhara.conf import project
 from tests.app.tasks import add
 
@@ -28,7 +26,7 @@ def test_each_option_in_the_wrong_setting_is_told_its_place(settings):
     hints = [each.hint for each in checks.check_project() if each.id == "dhara.E012"]
     assert sum("['OPTIONS']" in hint for hint in hints) == len(conf.OPTIONS)
     settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": dict.fromkeys(map(str.upper, project.KEYS))}}
-    hints = [each.hint for each in checks.check_backend(task_backends["default"])]
+    hints = [each.hint for each in checks.check_backends()]
     assert sum("the setting DHARA" in hint for hint in hints) == len(project.KEYS)
 
 

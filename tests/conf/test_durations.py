@@ -37,7 +37,7 @@ from django_dhara.compat import InvalidTask
 from django_dhara.conf import project
 from django_dhara.durations import to_seconds
 from django_dhara.events import topics
-from django_dhara.limits import operations, overrides, rate_tokens
+from django_dhara.limits import operations, overrides
 from django_dhara.run.context import Context
 from django_dhara.tasks import registry
 from django_dhara.tasks.recurrence import Options
@@ -64,6 +64,11 @@ def passed_to(module, name, call):
     with mock.patch.object(module, name, side_effect=InterruptedError) as spy, pytest.raises(InterruptedError):
         call()
     return spy.call_args
+
+
+def timeout_of(take):
+    with mock.patch.object(testing.ManualBackend, "token_delays", create=True):
+        return passed_to(testing.ManualBackend, "token_delays", take).args[2]
 
 
 def highest_delay(policy, attempts):
@@ -106,10 +111,8 @@ SECONDS_OF = {
     "Unique.max_wait": lambda value: Unique(replace=True, max_wait=value).max_wait,
     "Breaker.give_up_after": lambda value: Breaker(OSError, give_up_after=value).give_up_after,
     "Rate.seconds": lambda value: Rate(1, value).seconds,
-    "Rate.take.timeout": lambda value: passed_to(rate_tokens, "waits", lambda: RATE.take(timeout=value)).args[3],
-    "Rate.atake.timeout": lambda value: passed_to(
-        rate_tokens, "waits", lambda: asyncio.run(RATE.atake(timeout=value))
-    ).args[3],
+    "Rate.take.timeout": lambda value: timeout_of(lambda: RATE.take(timeout=value)),
+    "Rate.atake.timeout": lambda value: timeout_of(lambda: asyncio.run(RATE.atake(timeout=value))),
     "TaskResult.wait.timeout": lambda value: passed_to(
         testing.ManualBackend, "watch", lambda: add.enqueue(1).wait(value)
     ).args[1],

@@ -20,15 +20,14 @@ AT_START = {
     "checks": "",
     "conf": "cores default_backend options problems project routes shards values",
     "database": "atomic_guard blocking connection_state direct link_sql locking notify ownership prepared sql "
-    "transactions views",
+    "setup_errors transactions views",
     "encoding": "annotations calls classes hints ids jsonb notes ordered payload records restore snapshots "
     "stored_options tracebacks typed",
-    "flows": "inputs tally",
     "mail": "checks options",
     "models": "alerts bounds collected events flows limits logs records retention schedules statistics steps tasks "
     "unique workers",
-    "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery flow hooks instances "
-    "options parameters registry results routing scopes shards static_types",
+    "tasks": "after arguments backends backoff celery_checks celery_hints definition discovery flow hooks "
+    "options parameters registry results shards static_types",
     "telemetry": "counters floods log_lines log_receivers optimizations task_warnings tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.

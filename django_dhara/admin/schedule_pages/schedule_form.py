@@ -26,7 +26,6 @@ from django_dhara.admin.run_pages.arguments_form import ArgumentsForm
 from django_dhara.admin.run_pages.functions import find_backend
 from django_dhara.admin.run_pages.options_form import TaskOptionsForm
 from django_dhara.admin.schedule_pages import schedule_data
-from django_dhara.backend import DharaBackend
 from django_dhara.conf.shards import all_shards
 from django_dhara.database.times import to_utc
 from django_dhara.encoding.jsonb import compact
@@ -36,6 +35,7 @@ from django_dhara.models import Schedule
 from django_dhara.schedules import contexts
 from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
 from django_dhara.tasks import Call, registry
+from django_dhara.tasks.backends import DatabaseBackend
 from django_dhara.tasks.recurrence import MAX_INTERVAL, MIN_INTERVAL, MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import is_sharded
@@ -237,7 +237,7 @@ class ScheduleForm(TaskOptionsForm):
         return any(each.errors for each in fields) or (self.row is not None and is_set)
 
     @property
-    def backend(self) -> DharaBackend:
+    def backend(self) -> DatabaseBackend:
         """The backend of the chosen function."""
         backend = find_backend(self.task.backend)
         if backend is None:

@@ -97,7 +97,8 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
     if failed_task := linked_task if header_failed else dead_task or linked_task:
-        _notes.get_run(context).followed = failed_task  # the errback gets its arguments, so mask its secrets
+        run = _notes.get_run(context)
+        run.inputs = run.inputs._replace(followed=failed_task)  # the errback gets its arguments, so mask its secrets
         request = _metadata.build_request(failed_task, _metadata.get_metadata(failed_task))
         request.args, request.kwargs = _arguments.decode_from_result(failed_task)
         lost = sum(error.exception_class_path == "django_dhara.errors.WorkerLost" for error in failed_task.errors[:-1])

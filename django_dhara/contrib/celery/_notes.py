@@ -30,7 +30,7 @@ def get_run(context: Context) -> Run:
 
 def get_progress(context: Context) -> Any:
     """Return the progress that the run has reported last, which may not be stored yet."""
-    return json.loads(get_run(context).last_progress or "{}")
+    return json.loads(get_run(context).activity.last_progress or "{}")
 
 
 def save_note(context: Context, **note: Any) -> None:

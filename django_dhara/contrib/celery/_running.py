@@ -68,7 +68,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     run = _notes.get_run(context)
-    is_typed = bool(run.typed_inputs or payload.types_of(run.claim.payload))
+    is_typed = bool(run.inputs.typed or payload.types_of(run.claim.payload))
     plain_form = repr(typed.to_plain([args, kwargs])) if is_typed else None
     _publishing.publish_before_run(task, request, context)
 
@@ -173,7 +173,7 @@ def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mappi
     If the first is the result of an earlier step and `jsonb` may have altered it, it is reloaded from that step.
     """
     run = _notes.get_run(context)
-    if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
+    if run.inputs.form != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
     stored_args, _ = payload.decode(run.claim.payload)
     return [_arguments.load_input(run.claim.id, stored_args[0]), *args[1:]], kwargs

@@ -37,10 +37,10 @@ class Pacing:
         """Wait until the rate allows some rows, and return their number."""
         steps = self._steps
         while True:
-            is_prepaid = key in keys.split_line(steps.run.claim.line or "") and key not in steps.run.taken_keys
+            is_prepaid = key in keys.split_line(steps.run.claim.line or "") and key not in steps.run.activity.taken_keys
             rows, seconds = steps.store.take_tokens(rate, key, most, prepaid=int(is_prepaid))
             if rows:
-                steps.run.taken_keys |= {key}
+                steps.run.activity.taken_keys |= {key}
                 return rows
             if steps.may_pause and seconds > min(MAX_WAIT_SECONDS, steps.seconds_left):
                 self._hold(rate, key)
@@ -67,7 +67,9 @@ class Pacing:
         """Return the task's limit keys for its next run, if they change. Its later steps need no token of a rate."""
         run, own_names = self._steps.run, {limit.name for limit in getattr(self._steps.settings.task, "limits", ())}
         old_keys = keys.split_line(run.claim.line or "")
-        used_keys = {key for key in run.taken_keys.intersection(old_keys) if keys.split_key(key)[0] not in own_names}
+        used_keys = {
+            key for key in run.activity.taken_keys.intersection(old_keys) if keys.split_key(key)[0] not in own_names
+        }
         if self._held_by or not used_keys:
             return self._held_by
         return "".join(f"{key}\n" for key in old_keys if key not in used_keys)

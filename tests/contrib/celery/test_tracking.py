@@ -260,7 +260,7 @@ def test_a_step_that_fails_before_its_function_is_called_has_failed(heard, echo,
     original = getattr(execution, place)
 
     def lose_the_database(run):
-        if run.inputs:
+        if run.inputs.form:
             raise OperationalError("the connection is lost")
         return original(run)
 
