@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from django.core.management.base import CommandError, OutputWrapper
+from django.core.management.base import CommandError
 from django.db import connections
 
 from django_dhara.management import burst_rounds, console
@@ -26,7 +26,7 @@ _SEVERAL_GROUPS_MESSAGE = (
 )
 
 
-def supervise(workers: list[PlannedWorker], options: dict[str, Any], stdout: OutputWrapper) -> NoReturn:
+def supervise(workers: list[PlannedWorker], options: dict[str, Any], stdout: Any) -> NoReturn:
     """Run each worker in a process of its own, and exit when all of them have ended."""
     path, backends = options["heartbeat_file"], {worker.label: worker.backend for worker in workers}
     files = {worker.label: f"{path}.{worker.file_suffix}" for worker in workers if path}

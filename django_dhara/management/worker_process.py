@@ -7,7 +7,7 @@ import signal
 from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import CommandError, OutputWrapper
+from django.core.management.base import CommandError
 
 from django_dhara.health.heartbeat_file import HeartbeatFile
 from django_dhara.management import console, reload
@@ -27,7 +27,7 @@ class WorkerProcess:
         reloads: restart the process when the code changes.
     """
 
-    def __init__(self, worker: Worker, stdout: OutputWrapper, *, owns_process: bool, reloads: bool) -> None:
+    def __init__(self, worker: Worker, stdout: Any, *, owns_process: bool, reloads: bool) -> None:
         self._worker, self._name, self._stdout = worker, worker.registration.name, stdout
         self._owns_process, self._reloads = owns_process, reloads
         self._reloader: reload.Reloader | None = None

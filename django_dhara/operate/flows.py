@@ -67,6 +67,10 @@ def revivable_in_flow(database: str, member: UUID) -> list[UUID]:
     return [id_ for (id_,) in sql.on(database)(_REVIVABLE, {"id": member})]
 
 
+def _read_states(database: str, member: UUID) -> Sequence[Any]:
+    return _query_flow(database, _STATES, member)
+
+
 def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:
     rows = sql.on(database)(statement, {"id": member})
     if not rows:
@@ -104,16 +108,14 @@ def _find_unfinished(database: str, member: UUID) -> Iterator[list[UUID]]:
     Waiting tasks come first. Otherwise, canceling an upstream task could trigger a task that waits for it to end.
     """
     seen_ids: set[UUID] = set()
-    while ids := [
-        id_ for id_, state in _query_flow(database, _STATES, member) if state not in FINAL and id_ not in seen_ids
-    ]:
+    while ids := [id_ for id_, state in _read_states(database, member) if state not in FINAL and id_ not in seen_ids]:
         seen_ids.update(ids)
         yield ids
 
 
 def _revive(database: str, member: UUID) -> int:
     with transaction.atomic(using=database), tuning.without_jit(database):
-        execute, states = sql.on(database), _query_flow(database, _STATES, member)
+        execute, states = sql.on(database), _read_states(database, member)
         others = sql.array([id_ for id_, state in states if state in (State.COMPLETED, State.RUNNING)])
         marked: dict[UUID, str] = dict(execute(_MARKED, {"id": others}))
         if State.RUNNING in marked.values():
@@ -127,7 +129,7 @@ def _revive(database: str, member: UUID) -> int:
 
 
 def _delete(database: str, member: UUID) -> int:
-    ids = _require_ended(dict(_query_flow(database, _STATES, member)))
+    ids = _require_ended(dict(_read_states(database, member)))
     with lock_tasks(database, ids, "UPDATE"), tuning.without_jit(database):
         # The flow may have changed before the lock was acquired, so read it again.
         nodes: dict[UUID, str] = dict(sql.on(database)(_NODES, {"id": member}))

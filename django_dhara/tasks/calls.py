@@ -1,10 +1,10 @@
-"""Provides `enqueue_many()`, and functions that validate the calls, task ids and keys passed by user code."""
+"""Provides `enqueue_many()`, and functions that validate the calls and keys passed by user code."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResultDoesNotExist
@@ -16,11 +16,8 @@ from django_dhara.tasks import registry, scopes, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import Backend, backend_of
 from django_dhara.tasks.definition import Call, Task
-from django_dhara.tasks.results import R
+from django_dhara.tasks.results import R, TaskResult
 from django_dhara.tasks.routing import on_shard, route
-
-if TYPE_CHECKING:
-    from django_dhara.tasks.results import TaskResult
 
 
 @blocking()
@@ -134,6 +131,4 @@ def find_in_backend(backend: Backend, task: DjangoTask, key: str) -> UUID | None
     """Return the id of the function's task that has this idempotency key in the caller's scope."""
     if scopes.SEPARATOR in key:  # it would name another scope
         return None
-    names, scope = registry.names_of(task), scopes.caller_scope(task, backend.settings)
-    # A subclass may override the method without the parameter `scope`.
-    return backend.find_by_key(names, key, scope) if scope else backend.find_by_key(names, key)
+    return backend.find_by_key(registry.names_of(task), key, scopes.caller_scope(task, backend.settings))

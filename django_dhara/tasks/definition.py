@@ -36,14 +36,13 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
-from django_dhara.tasks.results import R
+from django_dhara.tasks.results import R, TaskResult
 from django_dhara.tasks.static_types import P, TaskOptions
 
 if TYPE_CHECKING:
     from django_dhara.tasks.collect import Collect
     from django_dhara.tasks.limits import AnyLimit
     from django_dhara.tasks.recurrence import Recurrence, Times
-    from django_dhara.tasks.results import TaskResult
     from django_dhara.tasks.static_types import ContextTaskDecorator, TaskDecorator
     from django_dhara.tasks.unique import Unique
 
@@ -443,14 +442,15 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
 
 
 def _clean_limits(task: Task) -> TaskLimits:
+    from django_dhara.tasks.limits import of_task  # a site without limits does not need it
+
     limits: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
     for limit in limits:
         if not isinstance(limit, LimitOption):
             raise InvalidTask(
                 f"{task.module_path}: limits must be created with Limit(...), Rate(...) or Breaker(...), not {limit!r}."
             )
-    first: AnyLimit = limits[0]
     try:
-        return first.of_task(task, limits)
+        return of_task(task, limits)
     except ValueError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None

@@ -66,11 +66,6 @@ class AnyLimit(LimitOption):
         name = getattr(self.per, "__name__", "key") if callable(self.per) else self.per or ""
         return "key" if name == "<lambda>" else name
 
-    @staticmethod
-    def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
-        """Validate a task's limits. It is a method so that a site without limits does not import this module."""
-        return of_task(task, given)
-
     line_of = staticmethod(line_of)
 
     def find_error(self, error: BaseException, report: Callable[[BaseException], None]) -> BaseException | None:
@@ -310,13 +305,13 @@ def check_number(number: object, label: str = "a limit's maximum") -> int:
     return number
 
 
-def of_task(task: DjangoTask, given: Any) -> TaskLimits:
+def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
     """Validate `given`, the value of `@task(limits=...)`, and return the task's limits with their names set.
 
     Raises:
         ValueError: the limits conflict with each other or with the function's parameters.
     """
-    limits = [_copy_with_name(task, limit) for limit in (given if isinstance(given, (list, tuple)) else [given])]
+    limits = [_copy_with_name(task, limit) for limit in given]
     names = [limit.name for limit in limits]
     if duplicate_name := next((name for name in names if names.count(name) > 1), None):
         raise ValueError(f"two limits are named {duplicate_name!r}. Give one of them a different name.")

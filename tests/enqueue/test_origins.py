@@ -174,7 +174,7 @@ def test_every_option_is_listed():
     found = {f"@task {name}" for name in signature(task).parameters if name != "function"}
     found |= {f"using {name}" for name in signature(Task.using).parameters if name != "self"}
     found |= {f"ROUTES {name}" for name in Route._fields if name != "pattern"}
-    found |= {f"HOOKS {name}" for name in vars(Hook) if not name.startswith(("_", "around_"))}
+    found |= {f"HOOKS {name}" for name in dir(Hook) if not name.startswith(("_", "around_"))}
     assert found == {name.partition(",")[0] for name in OPTIONS}
 
 

@@ -13,6 +13,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import sweep
 from django_dhara.flows.advance import Advance
 from django_dhara.models import Link, Task
+from django_dhara.operate import flows
 from django_dhara.operate.tasks import change
 from tests.app.steps import echo
 from tests.support.effort import times
@@ -48,15 +49,15 @@ def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, ca
 def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions, callers, monkeypatch):
     (other, watcher), [operator] = sessions(2), callers(1)
     first, late = enqueue_many([echo.bind()] * 2)
-    states = Flow._states
+    states = flows._read_states
 
-    def read_then_grow(flow):
-        found = states(flow)
+    def read_then_grow(*flow):
+        found = states(*flow)
         link = "INSERT INTO dhara_link (owner_id, upstream_id, kind) VALUES (%s, %s, 'PART') ON CONFLICT DO NOTHING"
         watcher.connection.execute(link, [first.id, late.id])
         return found
 
-    monkeypatch.setattr(Flow, "_states", read_then_grow)
+    monkeypatch.setattr(flows, "_read_states", read_then_grow)
     other.begin()
     other.execute(_LOCK, {"id": late.id})
     canceled = operator.start(transaction.atomic(first.flow.cancel))
@@ -70,9 +71,9 @@ def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions
 def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessions, callers, monkeypatch):
     (other, watcher), (operator, waiter) = sessions(2), callers(2)
     first, late = enqueue_many([echo.bind()] * 2)
-    states, reads, waits = Flow._states, [], []
+    states, reads, waits = flows._read_states, [], []
 
-    def grow_before_the_second_read(flow):
+    def grow_before_the_second_read(*flow):
         reads.append(flow)
         if len(reads) == 2:
             waits.append(waiter.start(lambda: here(_LOCK, {"id": first.id})))
@@ -82,9 +83,9 @@ def test_a_cancel_that_starts_again_releases_the_sessions_that_wait_for_it(sessi
         elif len(reads) == 3:
             waits[0].result(timeout=TIMEOUT)
             other.end()
-        return states(flow)
+        return states(*flow)
 
-    monkeypatch.setattr(Flow, "_states", grow_before_the_second_read)
+    monkeypatch.setattr(flows, "_read_states", grow_before_the_second_read)
     other.begin()
     other.execute(_LOCK, {"id": late.id})
     assert operator.start(transaction.atomic(first.flow.cancel)).result() == 2

@@ -19,7 +19,7 @@ AT_START = {
     "admin": "entries registration",
     "checks": "",
     "conf": "cores default_backend options problems project routes shards values",
-    "database": "atomic_guard blocking connection_state direct link_sql locking notify ownership prepared sql "
+    "database": "atomic_guard blocking connection_state direct notify ownership prepared sql "
     "setup_errors transactions views",
     "encoding": "annotations calls classes hints ids jsonb notes ordered payload records restore snapshots "
     "stored_options tracebacks typed",
@@ -27,7 +27,7 @@ AT_START = {
     "models": "alerts bounds collected events flows limits logs records retention schedules statistics steps tasks "
     "unique workers",
     "tasks": "after arguments backends backoff celery_checks celery_hints definition discovery flow hooks "
-    "options parameters registry results shards static_types",
+    "options parameters registry results scopes shards static_types",
     "telemetry": "counters floods log_lines log_receivers optimizations task_warnings tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.

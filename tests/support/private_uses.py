@@ -31,7 +31,7 @@ OWN_NAMES = """
     _bound_in _group _make_key _named _rules _scope _values _warnings _with_layout dhara_is_command=
     __getattr__= __signature__= _app= _source= cancel_coroutine= celery_keywords= on_add= on_connect= row_task= run=
     __class__= __wrapped__= celery_remedy= dhara_expected_errors= is_kept_for_back= model_admin= shared_task=
-    is_in_step= on_change= throttle=
+    is_in_step= on_change= throttle_keys=
 """
 #: Files whose calls of `setattr()` only store data, or change the package's own classes.
 OWN_SETATTR = """

@@ -53,10 +53,13 @@ class Command(flags.Command):
         "signal releases them immediately. Exit code: 0 after a clean shutdown, 2 if an option cannot be parsed, 1 "
         "otherwise."
     )
-    _called_from_command_line: bool  # Django sets this, but its stubs omit it
     _reloads = False
     #: Whether appending to this process's command line passes options to the command.
     _owns_command_line = False
+
+    @property
+    def _owns_process(self) -> bool:
+        return bool(self._called_from_command_line)  # type: ignore[attr-defined]
 
     def add_arguments(self, parser: CommandParser) -> None:
         worker_flags.add_flags(parser)
@@ -86,7 +89,7 @@ class Command(flags.Command):
         With auto-reload on, import the task modules first. If the import or a check fails, wait for a file to change
         instead of exiting.
         """
-        if not (self._reloads and self._called_from_command_line):
+        if not (self._reloads and self._owns_process):
             self._run_checks(*args, **kwargs)
             return
         try:
@@ -124,14 +127,14 @@ class Command(flags.Command):
             select_queues(worker.backend, set(flags.get_backend(worker.backend).queues), worker.options)
         if self._owns_command_line:
             several_workers.supervise(workers, options, self.stdout)
-        if not options["burst"] or options["metrics_port"] or self._called_from_command_line:
+        if not options["burst"] or options["metrics_port"] or self._owns_process:
             several_workers.refuse(workers)
         self.finish(several_workers.serve_in_turn(workers, options, self._serve))
 
     def _serve(self, planned: PlannedWorker) -> int:
         """Run one worker in this process, and return its exit code."""
         worker = self._build_worker(options := _name_worker(planned))
-        process = WorkerProcess(worker, self.stdout, owns_process=self._called_from_command_line, reloads=self._reloads)
+        process = WorkerProcess(worker, self.stdout, owns_process=self._owns_process, reloads=self._reloads)
         return process.serve(options)
 
     def _build_worker(self, options: dict[str, Any]) -> Worker:
