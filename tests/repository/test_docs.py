@@ -84,6 +84,7 @@ def test_every_promise_names_quick_tests_that_show_it():
 def test_every_check_has_a_section():
     page = (ROOT / "docs/reference/checks.md").read_text(encoding="utf-8")
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_dhara/checks").glob("*.py"))
+    source += (ROOT / "django_dhara/backend.py").read_text(encoding="utf-8")
     source += (ROOT / "django_dhara/mail/checks.py").read_text(encoding="utf-8")
     source += (ROOT / "django_dhara/admin/model_actions/action.py").read_text(encoding="utf-8")
     source += (ROOT / "django_dhara/admin/readonly.py").read_text(encoding="utf-8")
