@@ -58,7 +58,7 @@ def _compare_arguments(steps: Steps, record: Record, calls: Sequence[Call]) -> N
 def _start_calls(steps: Steps, name: str, calls: Sequence[Call], timeout: float | None) -> Record:
     def start() -> Record:
         tasks = compact(steps.store.start_calls(name, calls))
-        steps.run.has_new_parts = True
+        steps.run.activity.has_new_parts = True
         steps.insert(record := Record(StepKind.CALL, name, StepState.OPEN, tasks=tasks, seconds_left=timeout))
         return record
 
