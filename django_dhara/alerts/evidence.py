@@ -52,4 +52,5 @@ def describe_end(database: str, overview: Overview, incident: Incident) -> str:
     if incident.kind not in TYPES:
         return ""
     names = incident.backend, incident.queue, incident.function, subject_of(incident)
-    return TYPES[incident.kind].describe_end(Ended(database, overview, incident.kind, *names, incident.began_at))
+    state = overview.alive, overview.waiting or [], overview.held or []
+    return TYPES[incident.kind].describe_end(Ended(database, *state, incident.kind, *names, incident.began_at))

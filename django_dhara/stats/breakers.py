@@ -192,7 +192,7 @@ def describe(outage: Outage, now: datetime) -> str:
 
 
 def describe_end(ended: Ended) -> str:
-    outages = [each for held in ended.overview.held or () if held.backend == ended.backend for each in held.outages]
+    outages = [each for held in ended.held if held.backend == ended.backend for each in held.outages]
     outage = next((each for each in outages if each.limit.name == ended.subject), None)
     if outage and not (outage.limit.rule.per or outage.opened_at):
         return _("The breaker %s has closed, because a probe has succeeded.") % ended.name

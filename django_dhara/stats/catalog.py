@@ -121,7 +121,7 @@ NOT_RESCUED = ProblemType(
 UNHEALTHY = ProblemType(
     "unhealthy", CRITICAL, _WORKERS, needs=("workers",),
     remedy=gettext_lazy("The reason is in the worker's log."),
-    describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.overview.alive),
+    describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.alive),
 )  # fmt: skip
 COPY = ProblemType("copy", CRITICAL, None, needs=("origin",), describe_end=lambda ended: _("The copy was adopted."))
 LATE = ProblemType(

@@ -12,18 +12,20 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import format_capped_count, format_number, isolate_name
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.operate import fleet
-from django_dhara.stats.current import COUNT_LIMIT
+from django_dhara.stats.current import COUNT_LIMIT, QueueBacklog, WorkerInfo
 from django_dhara.stats.recovery import awaits_retry, read_runs
 
 if TYPE_CHECKING:
-    from django_dhara.stats.overview_data import Overview
+    from django_dhara.stats.held_problems import HeldSummary
 
 
 class Ended(NamedTuple):
     """A problem that the overview no longer has. The fields from `kind` to `subject` are those of its item."""
 
     database: str
-    overview: Overview
+    alive: list[WorkerInfo]
+    waiting: list[QueueBacklog]
+    held: list[HeldSummary]
     kind: str
     backend: str
     queue: str
@@ -37,16 +39,16 @@ class Ended(NamedTuple):
 
 
 def describe_backend(ended: Ended) -> str:
-    if any((each.backend, each.status) == (ended.backend, "alive") for each in ended.overview.alive):
+    if any((each.backend, each.status) == (ended.backend, "alive") for each in ended.alive):
         return _("A worker is running again.")
     return _("No task needs a worker now, but there is still no worker.")
 
 
 def describe_queue(ended: Ended) -> str:
     key = ended.backend, ended.queue
-    if any(each.paused_at and (each.backend, each.queue) == key for each in ended.overview.waiting or ()):
+    if any(each.paused_at and (each.backend, each.queue) == key for each in ended.waiting):
         return _("Queue %s was paused, so its tasks wait until it is resumed.") % ended.name
-    if not any(worker.serves(*key) for worker in ended.overview.alive):
+    if not any(worker.serves(*key) for worker in ended.alive):
         return _("No task in queue %s needs a worker now, but no worker serves it.") % ended.name
     if ended.kind in ("behind", "function_missing"):
         return _("Queue %s is no longer behind.") % ended.name
@@ -131,9 +133,7 @@ def describe_schedules(ended: Ended) -> str:
 
 
 def describe_held(ended: Ended) -> str:
-    lanes = [
-        backlog.lane for each in ended.overview.held or () if each.backend == ended.backend for backlog in each.due
-    ]
+    lanes = [backlog.lane for each in ended.held if each.backend == ended.backend for backlog in each.due]
     if not any((lane.queue, lane.function) == (ended.queue, ended.function) for lane in lanes):
         return _("No unpaused task of %s is waiting for a limit now.") % ended.name
     if ended.kind == "limit_unknown":
