@@ -24,7 +24,7 @@ metrics take every fact and threshold that they share from this package.
     recovery.py         whether a failing function has recovered
     endings.py          how a problem has ended
     catalog.py          one record for each kind of problem
-    problems.py         the problems that need attention, most severe first
+    problems/           the problems that need attention, most severe first
     attention_items.py  the class that represents one of these problems
     overview_data.py    combines all of the above for the overview page
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from django_dhara.stats.aggregates import (
         LIMIT_SECONDS,
         RANGES,
-        GroupBy,
         History,
         Point,
         Range,
@@ -55,20 +54,16 @@ if TYPE_CHECKING:
         DEPTH_LIMIT,
         HELD_SECONDS,
         LOST_SECONDS,
-        DeadTasks,
         QueueBacklog,
-        SnapshotHolder,
         StatusCounts,
         WorkerInfo,
         count_by_status,
-        count_recently_dead,
-        find_snapshot_holders,
         waiting,
         workers,
     )
     from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
     from django_dhara.stats.overview_data import Overview, overview
-    from django_dhara.stats.problems import Facts, describe_range, find_attention_items
+    from django_dhara.stats.problems.phrases import describe_range
     from django_dhara.stats.record import COUNTED, Counts, Event, Recorder, events_for_ending
     from django_dhara.stats.rollup import roll_up
 
@@ -83,28 +78,21 @@ __all__ = [
     "RANGES",
     "AttentionItem",
     "Counts",
-    "DeadTasks",
     "Event",
-    "Facts",
-    "GroupBy",
     "History",
     "Overview",
     "Point",
     "QueueBacklog",
     "Range",
     "Recorder",
-    "SnapshotHolder",
     "StatusCounts",
     "Tally",
     "TooSlow",
     "WorkerInfo",
     "bucket",
     "count_by_status",
-    "count_recently_dead",
     "describe_range",
     "events_for_ending",
-    "find_attention_items",
-    "find_snapshot_holders",
     "history",
     "overview",
     "percentile",
@@ -120,13 +108,13 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
     __getattr__ = import_on_first_use(
         __name__,
         {
-            "aggregates": "LIMIT_SECONDS RANGES GroupBy History Point Range Tally history series totals",
+            "aggregates": "LIMIT_SECONDS RANGES History Point Range Tally history series totals",
             "attention_items": "AttentionItem",
-            "current": "COUNT_LIMIT DEPTH_LIMIT HELD_SECONDS LOST_SECONDS DeadTasks QueueBacklog SnapshotHolder "
-            "StatusCounts WorkerInfo count_by_status count_recently_dead find_snapshot_holders waiting workers",
+            "current": "COUNT_LIMIT DEPTH_LIMIT HELD_SECONDS LOST_SECONDS QueueBacklog "
+            "StatusCounts WorkerInfo count_by_status waiting workers",
             "histogram": "BUCKETS bucket percentile upper_bound",
             "overview_data": "Overview overview",
-            "problems": "Facts describe_range find_attention_items",
+            "problems.phrases": "describe_range",
             "record": "COUNTED Counts Event Recorder events_for_ending",
             "rollup": "roll_up",
         },

@@ -1,6 +1,7 @@
 """The catalog of problems: one record for each kind that the overview lists and that alerts announce.
 
-To add a kind, add its record here, and a check that creates its items to `problems.py`.
+To add a kind, add its record here, and a check that creates its items to `problems/`. If the doctor should
+report it too, give it an id in `doctor/overview.py`.
 """
 
 from __future__ import annotations
@@ -120,7 +121,7 @@ NOT_RESCUED = ProblemType(
 UNHEALTHY = ProblemType(
     "unhealthy", CRITICAL, _WORKERS, needs=("workers",),
     remedy=gettext_lazy("The reason is in the worker's log."),
-    describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.overview.alive),
+    describe_end=lambda ended: _("No worker is unhealthy now. Live workers: %s.") % len(ended.alive),
 )  # fmt: skip
 COPY = ProblemType("copy", CRITICAL, None, needs=("origin",), describe_end=lambda ended: _("The copy was adopted."))
 LATE = ProblemType(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -206,7 +206,7 @@ def count_due_in_line(counts: StatusCounts, queues: Sequence[QueueBacklog]) -> t
     return max(counts.in_line - not_due, due), counts.in_line >= COUNT_LIMIT
 
 
-PAUSED_QUEUES = f"""
+_PAUSED_QUEUES = f"""
     SELECT backend, name, paused_at FROM dhara_queue
     WHERE paused_at IS NOT NULL AND (%(backend)s::text IS NULL OR backend = %(backend)s)
     ORDER BY backend, name LIMIT {KNOWN_LANES}"""
@@ -242,7 +242,7 @@ waiting AS (
            (array_agg(function ORDER BY ready_since))[1] AS function
     FROM lane_counts GROUP BY backend, queue
 ),
-paused AS ({PAUSED_QUEUES})
+paused AS ({_PAUSED_QUEUES})
 SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
        ready_since, next_retry, paused_at, coalesce(asleep, 0), function
 FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
@@ -259,11 +259,16 @@ def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     with tuning.time_limit(alias, LIMIT_SECONDS, **USE_INDEXES) as execute:
-        found = survey.read(execute)
-        statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
-        rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
-        held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
-        later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
+        return read_waiting(execute, backend)
+
+
+def read_waiting(execute: sql.Execute, backend: str | None) -> list[QueueBacklog]:
+    """See `waiting()`. The statements need the settings in `USE_INDEXES`."""
+    found = survey.read(execute)
+    statement = _WAITING.replace(LANES_CTE, SURVEYED_LANES_CTE) if found else _WAITING
+    rows = execute(statement, {"backend": backend, "lanes": found and found.lanes})
+    held_counts = execute(f"{_IN_LINE} UNION ALL {_AWAITING}", {"backend": backend, "most": MAX_AWAITING})
+    later, collected = execute(_LATER, {"backend": backend}), count_collected(execute, backend)
     queues = {
         row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:9])._replace(asleep=row[9], oldest_function=row[10])
         for row in rows
@@ -339,6 +344,7 @@ class WorkerInfo(NamedTuple):
     status: Literal["alive", "draining", "late", "lost"]
     #: The number of tasks that the worker has claimed, including those that are waiting for a free slot.
     running: int
+    version: str = ""
 
     @property
     def lives(self) -> bool:
@@ -376,7 +382,8 @@ REPORTED_WORKERS = f"""
       AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}
     ORDER BY status, heartbeat_at DESC"""
 _WORKERS = f"""/* dhara:stats_workers */
-SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status
+SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status,
+       version
 FROM ({REPORTED_WORKERS} LIMIT %(most)s) AS worker
 """
 
@@ -390,11 +397,14 @@ def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running_counts = found.running if (found := survey.read(execute)) else dict(counts.annotate(number=Count("pk")))
-        rows = execute(_WORKERS, {"backend": backend, "most": WORKERS})
+        return read_workers(execute, backend, running_counts)
+
+
+def read_workers(execute: sql.Execute, backend: str | None, running_counts: Mapping[UUID, int]) -> list[WorkerInfo]:
     infos = []
-    for row in rows:
+    for *row, version in execute(_WORKERS, {"backend": backend, "most": WORKERS}):
         queue_lists = [fleet.parse_queue_names(json.loads(text)) for text in row[5:7]]
-        infos.append(WorkerInfo._make([*row[:5], *queue_lists, *row[7:], running_counts.get(row[0], 0)]))
+        infos.append(WorkerInfo._make([*row[:5], *queue_lists, *row[7:], running_counts.get(row[0], 0), version]))
     return sorted(infos, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
 
 
@@ -417,12 +427,6 @@ def count_overdue_leases(execute: sql.Execute, backend: str, options: Options) -
         parameters |= {"workers": sql.array(found.overdue), "pause": found.pause}
     [(number, seconds)] = execute(statement, parameters)
     return number, seconds
-
-
-def overdue_leases(alias: str, backend: str | None) -> dict[str, tuple[int, float]]:
-    """Return `count_overdue_leases()` for one backend, or for all that TASKS has in this database."""
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return {name: count_overdue_leases(execute, name, each) for name, each in options_of(alias, backend).items()}
 
 
 def options_of(alias: str, backend: str | None) -> dict[str, Options]:
@@ -456,16 +460,9 @@ GROUP BY function ORDER BY count(*) DESC, function
 """
 
 
-def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
-    """Count the dead letters of the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    return [
-        DeadTasks(*row)
-        for row in _query_with_time_limit(alias, _RECENTLY_DEAD, {"backend": backend, "seconds": seconds})
-    ]
+def count_recently_dead(execute: sql.Execute, backend: str | None, seconds: float) -> list[DeadTasks]:
+    """Count the dead letters of the last `seconds`, by function. The count is capped at `DEPTH_LIMIT`."""
+    return [DeadTasks(*row) for row in execute(_RECENTLY_DEAD, {"backend": backend, "seconds": seconds})]
 
 
 class SnapshotHolder(NamedTuple):
@@ -504,19 +501,18 @@ SNAPSHOTS = """
     FROM pg_replication_slots WHERE xmin IS NOT NULL"""
 _SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
 SELECT kind, name, owner, pid, since, transactions FROM ({SNAPSHOTS}) AS holder
-WHERE since < statement_timestamp() - interval '{HELD_SECONDS} seconds'
-   OR (since IS NULL AND transactions > {HELD_TRANSACTIONS})
+WHERE since < statement_timestamp() - make_interval(secs => %(seconds)s)
+   OR (since IS NULL AND transactions > %(transactions)s)
 ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 """
 
 
-def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
-    """Return the sessions, prepared transactions and replication slots that block vacuum, oldest first.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _SNAPSHOT_HOLDERS, {})]
+def find_snapshot_holders(
+    execute: sql.Execute, seconds: float = HELD_SECONDS, transactions: float = HELD_TRANSACTIONS
+) -> list[SnapshotHolder]:
+    """Return the sessions, prepared transactions and replication slots that block vacuum, oldest first."""
+    rows = execute(_SNAPSHOT_HOLDERS, {"seconds": seconds, "transactions": transactions})
+    return [SnapshotHolder(*row) for row in rows]
 
 
 HAS_HIDDEN_SESSIONS = f"""
@@ -525,16 +521,6 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 """
 
 
-def hides_sessions(alias: str) -> bool:
-    """Return whether there are sessions in this database whose snapshots have no visible start time.
-
-    Raises:
-        TooSlow: a query takes longer than `LIMIT_SECONDS`.
-    """
-    [[has_hidden]] = _query_with_time_limit(alias, f"/* dhara:stats_hidden */ {HAS_HIDDEN_SESSIONS}", {})
-    return bool(has_hidden)
-
-
-def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
-    with tuning.time_limit(alias, LIMIT_SECONDS) as execute:
-        return execute(statement, parameters)
+def hides_sessions(execute: sql.Execute) -> bool:
+    """Return whether there are sessions in this database whose snapshots have no visible start time."""
+    return bool(execute(f"/* dhara:stats_hidden */ {HAS_HIDDEN_SESSIONS}", {})[0][0])

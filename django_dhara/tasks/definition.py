@@ -14,7 +14,6 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.utils.module_loading import import_string
 
-from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.conf.default_backend import provide_backend
 from django_dhara.durations import to_seconds
@@ -22,7 +21,7 @@ from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.snapshots import snapshot
 from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import ScheduleError
-from django_dhara.tasks import celery_hints, registry
+from django_dhara.tasks import celery_hints, hooks, registry
 from django_dhara.tasks.after import After, When, to_after
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.backends import backend_of
@@ -37,13 +36,13 @@ from django_dhara.tasks.options import (
     convert_options,
     time_or_delay,
 )
-from django_dhara.tasks.static_types import P, R, TaskOptions
+from django_dhara.tasks.results import R, TaskResult
+from django_dhara.tasks.static_types import P, TaskOptions
 
 if TYPE_CHECKING:
     from django_dhara.tasks.collect import Collect
     from django_dhara.tasks.limits import AnyLimit
     from django_dhara.tasks.recurrence import Recurrence, Times
-    from django_dhara.tasks.results import TaskResult
     from django_dhara.tasks.static_types import ContextTaskDecorator, TaskDecorator
     from django_dhara.tasks.unique import Unique
 
@@ -443,14 +442,15 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
 
 
 def _clean_limits(task: Task) -> TaskLimits:
+    from django_dhara.tasks.limits import of_task  # a site without limits does not need it
+
     limits: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
     for limit in limits:
         if not isinstance(limit, LimitOption):
             raise InvalidTask(
                 f"{task.module_path}: limits must be created with Limit(...), Rate(...) or Breaker(...), not {limit!r}."
             )
-    first: AnyLimit = limits[0]
     try:
-        return first.of_task(task, limits)
+        return of_task(task, limits)
     except ValueError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
