@@ -15,7 +15,8 @@ from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.encoding.payload import plain
-from django_dhara.operate import fleet, tasks
+from django_dhara.operate import fleet
+from django_dhara.operate.queues import pause, resume
 from django_dhara.tasks.options import check_queue
 from django_dhara.telemetry import log_lines
 
@@ -75,7 +76,7 @@ def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *,
     _check_queue_access(name, caller)
     try:
         with scope.time_limited_transaction(backend.settings.database):
-            set_state = tasks.pause if paused else tasks.resume
+            set_state = pause if paused else resume
             changed = set_state(name, backend=backend.alias)
     except ValueError as error:
         # The original error lists all of the backend's queues, so hide it from queue-restricted callers.

@@ -27,7 +27,7 @@ from django_dhara.durations import SMALLEST_TIMESTAMP
 from django_dhara.encoding import user_text
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
-from django_dhara.operate.tasks import parse_spread
+from django_dhara.operate.arguments import parse_spread
 from django_dhara.states import State
 from django_dhara.tasks.after import When
 from django_dhara.tasks.options import MAX_DELAY, check_queue

@@ -9,7 +9,7 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_dhara.database import sql
-from django_dhara.database.link_sql import ANY_STATUS, NOT_COMPLETED
+from django_dhara.database.link_sql import ANY_STATUS
 from django_dhara.models import Task
 from django_dhara.operate import jobs
 from django_dhara.states import FINAL, State
@@ -50,23 +50,12 @@ def _ids(tasks: QuerySet[Task]) -> list[UUID]:
     return [*tasks.values_list("id", flat=True)]
 
 
-#: A failure spreads from a part to its set or its parent, and from there to each task that waits for their success.
+#: Only a task that waits for a success passes the failure on.
 _WAITERS = f"""/* dhara:affected_waiters */
-WITH RECURSIVE node(id, awaits) AS (
-    SELECT unnest(%(id)s::uuid[]), NULL::text
-    UNION
-    SELECT link.owner_id, waiter.awaits FROM node CROSS JOIN LATERAL (
-        SELECT owner_id, kind FROM dhara_link
-        WHERE upstream_id = node.id AND kind IN ('AFTER', 'PART') AND {NOT_COMPLETED.replace("status", "status + 0")}
-        OFFSET 0) AS link
-    LEFT JOIN LATERAL (
-        SELECT awaits::text FROM dhara_task WHERE id = link.owner_id AND link.kind = 'AFTER' AND state || '' = 'HELD'
-        OFFSET 0) AS waiter ON true
-    WHERE coalesce(node.awaits, 'succeeded') = 'succeeded' AND (link.kind = 'PART' OR waiter.awaits IS NOT NULL)
-)
+WITH RECURSIVE {jobs.downstream_sql("awaits::text", "'HELD'", "coalesce(node.value, 'succeeded') = 'succeeded'")}
 SELECT count(*) FILTER (WHERE awaits = 'succeeded'), count(*) FILTER (WHERE awaits = 'ended'),
        count(*) FILTER (WHERE awaits = 'dead')
-FROM (SELECT id, min(awaits) AS awaits FROM node GROUP BY id HAVING bool_and(awaits IS NOT NULL)) AS other
+FROM (SELECT id, min(value) AS awaits FROM node GROUP BY id HAVING bool_and(value IS NOT NULL)) AS other
 """
 
 

@@ -74,9 +74,14 @@ class ChangeResult:
     missed: list[UUID] = field(default_factory=list)
 
     @property
+    def actions(self) -> dict[UUID, str]:
+        """The action for each changed task."""
+        return {id_: action for action, ids in self.changed.items() for id_ in ids}
+
+    @property
     def outcomes(self) -> dict[UUID, str]:
         """The action for each changed task, and the answer for each job."""
-        return {id_: action for action, ids in self.changed.items() for id_ in ids} | self.answers
+        return self.actions | self.answers
 
     def add_changes(self, other: ChangeResult) -> None:
         self.wake |= other.wake

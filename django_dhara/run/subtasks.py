@@ -10,7 +10,6 @@ from django.db import transaction
 from django_dhara.compat import task_backends
 from django_dhara.logs.effects import untracked
 from django_dhara.logs.warn import warn
-from django_dhara.operate.tasks import cancel_late_parts
 from django_dhara.signals import current_task
 from django_dhara.tasks.backends import backend_class
 from django_dhara.telemetry import log_lines
@@ -67,6 +66,8 @@ def _check_at_commit(run: Run) -> None:
 
 
 def _cancel_late_parts(run: Run) -> None:
+    from django_dhara.operate.after_commit import cancel_late_parts  # it needs the models
+
     if isinstance(task_backends[run.alias], backend_class()):
         cancel_late_parts(run.options.database, [run.claim.id])
 

@@ -18,7 +18,7 @@ from django_dhara.admin.drawing import sparkline
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.worker_pages import worker_data
 from django_dhara.models import Command, Queue, Task
-from django_dhara.operate import tasks as operations
+from django_dhara.operate import queues as operations
 from django_dhara.states import State
 from tests.support import plans
 from tests.support.admin import a_client, a_worker, is_not_pressed, messages, page_of, second_database, shown  # noqa: F401

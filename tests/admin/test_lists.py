@@ -8,7 +8,7 @@ from django.contrib import admin
 from django_dhara.access import tokens
 from django_dhara.admin import QueueAdmin, TaskAdmin, lists
 from django_dhara.models import BulkChange, Queue, Task
-from django_dhara.operate import tasks
+from django_dhara.operate.queues import pause
 from tests.support.admin import a_client, a_worker, shown
 from tests.support.rows import a_task
 
@@ -76,7 +76,7 @@ def test_queues_are_searched_filtered_and_paged(monkeypatch):
     monkeypatch.setattr(lists, "ROWS_PER_PAGE", 2)
     for name in ("mail-a", "mail-b", "Mail-c", "images"):
         a_task(queue=name)
-    tasks.pause("mail-b")
+    pause("mail-b")
     client = a_client("view_queue")
     first = client.get(f"{ROOT}queue/?q=MAIL")
     assert (rows(first), "3 queues" in shown(first)) == (2, True)

@@ -4,7 +4,7 @@ import pytest
 from django.contrib.admin.models import LogEntry
 
 from django_dhara.models import Command, Queue, Worker
-from django_dhara.operate import tasks
+from django_dhara.operate.queues import pause
 from tests.support.browser import LOOKS, NARROW, WIDE
 from tests.support.browser_fleet import (
     BUSY,
@@ -47,7 +47,7 @@ def test_the_overview_leads_to_an_unhealthy_worker(browse, fleet):
 def test_a_page_that_is_out_of_date_pauses_nothing_twice(browse, fleet):
     with browse() as page:
         page.goto(QUEUES)
-        tasks.pause("images")
+        pause("images")
         page.get_by_role("button", name="Pause images").click()
         assert page.locator(".messagelist").inner_text() == "Queue images was already paused."
     assert not LogEntry.objects.exists()
@@ -146,7 +146,7 @@ def test_the_list_of_queues_refreshes_itself(browse, fleet):
         page.evaluate("window.untouched = true")
         a_task(queue="brand new")
         page.wait_for_selector("th a >> text=brand new")
-        tasks.pause("images")
+        pause("images")
         page.wait_for_selector("text=Queue images has been paused for")
         assert page.evaluate("window.untouched"), "it loaded the whole page anew"
 

@@ -12,7 +12,7 @@ from django.urls import path
 
 from django_dhara.access import tokens
 from django_dhara.models import Queue
-from django_dhara.operate import tasks
+from django_dhara.operate.queues import pause
 from tests.browser.pages import examples, pages  # noqa: F401
 from tests.support.browser import NARROW, SLOW, WIDE
 from tests.support.browser_fleet import fleet  # noqa: F401
@@ -131,7 +131,7 @@ def test_search_filters_actions_forms_and_refreshing_work(theme, browse, shop, p
 
         page.click(".dhara-nav >> text=Queues")
         page.fill("#searchbar", "half a wor")
-        tasks.pause("email")
+        pause("email")
         page.wait_for_selector("text=Queue email has been paused")
         assert page.input_value("#searchbar") == "half a wor"
         page.get_by_role("button", name="Resume email").click()

@@ -17,7 +17,7 @@ from django_dhara.flows import sweep
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.release import release
 from django_dhara.models import Task
-from django_dhara.operate import jobs, tasks
+from django_dhara.operate import after_commit, jobs, tasks
 from django_dhara.states import WITH_JOB
 from django_dhara.testing import run_all, run_one
 from tests.app import jobs as app
@@ -464,11 +464,11 @@ def a_job_with_a_late_part(monkeypatch):
     """Return a canceled job, a part that only the sweep has found, and the function with which a worker cancels it."""
     job, [run] = part.enqueue(), claim()
     with monkeypatch.context() as patch, transaction.atomic():
-        patch.setattr(tasks, "_follow_up_at_commit", lambda *args: None)  # as if the process had died
+        patch.setattr(after_commit, "register", lambda *args: None)  # as if the process had died
         cancel(job)
         [late] = elsewhere(add, run, part.bind())
     end([run], "fail")
-    return job, late, partial(tasks.cancel_late_parts, "default", (), find_by_sweep(), may_wait=False)
+    return job, late, partial(after_commit.cancel_late_parts, "default", (), find_by_sweep(), may_wait=False)
 
 
 def test_a_late_part_that_is_canceled_during_the_revival_is_revived(monkeypatch):
@@ -501,7 +501,7 @@ def test_the_sweep_finds_a_late_part_but_no_part_that_an_operator_has_retried(mo
     job, [run] = part.enqueue(), claim()
     retried, copied, waiting = add(run, *[part.bind()] * 3)
     end(claim(2), "discard")
-    monkeypatch.setattr(tasks, "cancel_late_parts", lambda *args: None)  # as if the process had died
+    monkeypatch.setattr(after_commit, "cancel_late_parts", lambda *args: None)  # as if the process had died
     with transaction.atomic():
         cancel(job)
         [late] = elsewhere(add, run, part.bind())
@@ -512,7 +512,7 @@ def test_the_sweep_finds_a_late_part_but_no_part_that_an_operator_has_retried(mo
 @pytest.mark.thorough
 def test_a_worker_cancels_the_late_part_that_its_sweep_finds(crew, monkeypatch):
     job, [run] = part.enqueue(), claim()
-    monkeypatch.setattr(tasks, "cancel_late_parts", lambda *args: None)
+    monkeypatch.setattr(after_commit, "cancel_late_parts", lambda *args: None)
     with transaction.atomic():
         cancel(job)
         [late] = elsewhere(add, run, part.using(run_after=timedelta(hours=1)).bind())

@@ -9,8 +9,9 @@ from django_dhara import stats
 from django_dhara.compat import task_backends
 from django_dhara.maintenance import pruner
 from django_dhara.models import Command, Queue, Worker
-from django_dhara.operate import fleet, tasks
+from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
+from django_dhara.operate.queues import pause, resume, set_paused
 from django_dhara.states import State
 from tests.support.minutes import a_minute
 from tests.support.polling import TIMEOUT
@@ -85,14 +86,14 @@ def test_concurrent_requests_create_one_command(commits, callers):
 
 
 def test_a_second_pause_keeps_the_time_of_the_first(db):
-    assert tasks.pause("mail") is True
+    assert pause("mail") is True
     since = Queue.objects.get().paused_at
-    assert tasks.pause("mail") is False
+    assert pause("mail") is False
     [paused] = fleet.paused_queues("default")
     assert paused[:3] == ("default", "mail", since)
     assert paused.now > since
-    assert tasks.resume("mail") is True
-    assert tasks.resume("mail") is False
+    assert resume("mail") is True
+    assert resume("mail") is False
     assert fleet.paused_queues("default") == []
 
 
@@ -100,17 +101,17 @@ def test_concurrent_pauses_make_one_change(commits, callers):
     two = callers(2)
     for paused in (True, False):
         change = {"paused": paused, "backend": "default", "database": "default"}
-        both = [caller.start(tasks.set_paused, "mail", **change) for caller in two]
+        both = [caller.start(set_paused, "mail", **change) for caller in two]
         assert sorted(one.result(TIMEOUT) is None for one in both) == [False, True]
     assert Queue.objects.get().paused_at is None
 
 
 def test_a_queue_that_is_no_longer_configured_can_be_resumed(db, settings):
-    tasks.pause("old")
+    pause("old")
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["mail"]}}
-    assert tasks.resume("old") is True
+    assert resume("old") is True
     with pytest.raises(ValueError, match="has no queue named 'old'"):
-        tasks.resume("old")
+        resume("old")
 
 
 def test_the_commands_say_what_they_changed(db, capsys):
@@ -138,7 +139,7 @@ def test_pausing_an_unknown_queue_warns_and_resuming_deletes_its_row(db, capsys)
 
 def test_resuming_deletes_the_leftover_row_of_an_unknown_queue(db):
     Queue.objects.create(backend="default", name="mial")
-    assert tasks.resume("mial") is False
+    assert resume("mial") is False
     assert not Queue.objects.exists()
 
 

@@ -90,7 +90,7 @@ for name in sys.argv[1:]:
     __import__(f"django_dhara.{name}")
     assert "django_dhara.models" not in sys.modules, name
 """
-    others = ("backend", "contrib.celery", "operate.tasks", "run.context", "tasks", "testing")
+    others = ("backend", "contrib.celery", "operate.queues", "operate.tasks", "run.context", "tasks", "testing")
     subprocess.run([sys.executable, "-c", code, *CAPABILITIES, *others], check=True, cwd=ROOT)
 
 

@@ -12,7 +12,7 @@ from django_dhara.admin.actions.action import Action, Refusal, Result
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.text import visible
 from django_dhara.models import Queue
-from django_dhara.operate import tasks as operations
+from django_dhara.operate import queues as operations
 
 
 class Pause(Action):

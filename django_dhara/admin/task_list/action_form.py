@@ -15,14 +15,14 @@ from django_dhara.admin.task_list import filters, operations
 from django_dhara.admin.text import visible
 from django_dhara.encoding.user_text import either
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
-from django_dhara.operate import tasks
+from django_dhara.operate.arguments import SPREAD_VERBS, check_arguments
 
 #: The maximum length of the reason that a user can enter for an action.
 MAX_REASON_LENGTH = 300
 
 _DURATION_ERROR = gettext_lazy("Enter a duration such as 30m, 2h or 1d.")
 _TEXT = {"autocomplete": "off", "spellcheck": "false"}
-#: The options of the field for each argument. Only `tasks.check_arguments()` decides what is valid.
+#: The options of the field for each argument. Only `check_arguments()` decides what is valid.
 _ARGUMENT_FIELDS: dict[str, dict[str, Any]] = {
     "queue": {"label": gettext_lazy("Queue"), "widget": forms.TextInput({**_TEXT, "list": "dhara-queues"})},
     "priority": {
@@ -64,7 +64,7 @@ class ChangeForm(forms.Form):
         initial = {"argument": self.step} if verb.argument == "step" else {}
         super().__init__(data if "confirmed" in data else None, initial=initial)
         self._verb, self._database, self.reason = verb, database, ""
-        self._name = verb.argument or ("spread" if can_spread and verb.change in tasks.SPREAD_VERBS else "")
+        self._name = verb.argument or ("spread" if can_spread and verb.change in SPREAD_VERBS else "")
         self.arguments: dict[str, Any] = {"accept_changes": True} if verb is operations.CONTINUE else {}
         if self._name:
             self.fields["argument"] = _ArgumentField(**_ARGUMENT_FIELDS[self._name])
@@ -76,7 +76,7 @@ class ChangeForm(forms.Form):
         text: str = self.cleaned_data["argument"]
         try:
             given = {self._name: self._parse(text)} if text else {}
-            self.arguments = tasks.check_arguments(self._verb.change, self.arguments | given)
+            self.arguments = check_arguments(self._verb.change, self.arguments | given)
         except ValueError as error:
             raise forms.ValidationError(visible(capfirst(str(error)))) from None
         return text

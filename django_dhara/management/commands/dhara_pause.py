@@ -19,7 +19,8 @@ from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.management import flags
 from django_dhara.models import Override
-from django_dhara.operate import fleet, tasks
+from django_dhara.operate import fleet
+from django_dhara.operate.queues import pause
 from django_dhara.search import times
 from django_dhara.stats import limits
 from django_dhara.tasks import registry
@@ -32,7 +33,7 @@ class Command(flags.Command):
         "stop between steps. The pause survives restarts."
     )
 
-    change: Callable[..., bool] = staticmethod(tasks.pause)
+    change: Callable[..., bool] = staticmethod(pause)
     changed = "Queue {} is paused: workers will not claim tasks from it. To undo this, pass it to `dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (

@@ -6,13 +6,13 @@ from django.core.management.base import CommandParser
 
 from django_dhara.limits import overrides
 from django_dhara.management.commands import dhara_pause
-from django_dhara.operate import tasks
+from django_dhara.operate.queues import resume
 
 
 class Command(dhara_pause.Command):
     help = "Resume paused queues, a function, a limit or a key, and wake the workers."
 
-    change = staticmethod(tasks.resume)
+    change = staticmethod(resume)
     changed = "Queue {} was resumed."
     unchanged = "Queue {} was not paused."
     unknown = "Warning: no task, function, worker or setting uses a queue named {}. Is it misspelled?"

@@ -25,7 +25,7 @@ from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claim_planner import FIRST_LANE
-from django_dhara.operate.tasks import cancel_late_parts
+from django_dhara.operate.after_commit import cancel_late_parts
 from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.stats import survey
 from django_dhara.tasks import registry
