@@ -28,21 +28,17 @@ class Caller:
 
     #: The name that is used in log messages: `user NAME` or `token NAME (ID)`.
     name: str
-    _check_access: Callable[[Requirement], bool]
-    #: The queues that the caller is restricted to. Empty means all queues.
+    #: Returns whether the caller has the required token scope or user permissions.
+    has_access: Callable[[Requirement], bool]
+    #: The queues that the caller is restricted to. Empty means all queues. `decision.allows()` checks them.
     queues: tuple[str, ...] = ()
     is_user: bool = False
 
-    def has_access(self, needs: Requirement) -> bool:
-        """Return whether the caller has the required token scope or user permissions."""
-        return self._check_access(needs)
 
-    def can_use_queue(self, queue: str) -> bool:
-        """Return whether the caller may use this queue.
+class Request(HttpRequest):
+    """The type of an authenticated request. As usual in django-ninja, its caller is in `auth`."""
 
-        Endpoints call `decision.allows()` instead, which can check database rows as well as queue names.
-        """
-        return not self.queues or queue in self.queues
+    auth: Caller
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,16 +53,15 @@ class Requirement:
     def scopes(self) -> list[str]:
         return [self.scope, *self.more_scopes]
 
-    def __call__(self, request: HttpRequest) -> Caller:
+    def __call__(self, request: Request) -> Caller:
         """Return the caller, or raise a 403 error. django-ninja calls this before it parses the request."""
-        caller = get_caller(request)
-        if not caller.has_access(self):
+        if not request.auth.has_access(self):
             raise Problem(
                 "forbidden",
                 f"This request requires a token with the {' and the '.join(self.scopes)} scope, "
                 f"or a user with {' and '.join(self.permissions)}.",
             )
-        return caller
+        return request.auth
 
 
 # As in the admin, every action also requires the `view` permission. The `change` permission implies `view`.
@@ -94,12 +89,6 @@ SET_LIMIT = Requirement("operate", ("dhara.change_limit",))
 PAUSE_LIMIT = Requirement("operate", ("dhara.view_limit", "dhara.pause_limit"))
 VIEW_EVENTS = Requirement("read", ("dhara.view_event",))
 PUBLISH = Requirement("enqueue", ("dhara.add_event",))
-
-
-def get_caller(request: HttpRequest) -> Caller:
-    """Return the caller that `authenticate` identified for this request."""
-    caller: Caller = request.dhara_caller  # type: ignore[attr-defined]
-    return caller
 
 
 def authenticate(request: HttpRequest) -> Caller:

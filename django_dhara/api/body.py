@@ -112,8 +112,8 @@ def reject_misplaced(
     sent: Mapping[str, Any],
     place: str,
     *,
-    path_values: Container[str] = (),
-    has_filters: bool = False,
+    path_values: Container[str],
+    has_filters: bool,
 ) -> None:
     """Reject input that would be ignored, unless it repeats the input that is used or is only a note.
 

@@ -9,11 +9,9 @@ from itertools import chain
 from typing import Any
 from uuid import UUID
 
-from django.http import HttpRequest
-
 from django_dhara import search
 from django_dhara.api import decision, filters, schemas, scope
-from django_dhara.api.access import CANCEL, CHANGE, RETRY, RUN_NOW, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CANCEL, CHANGE, RETRY, RUN_NOW, VIEW_TASKS, Caller, Request
 from django_dhara.api.problems import Problem, unavailable_error
 from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import require_parts
@@ -30,7 +28,7 @@ _VERB_REQUIREMENTS = {"cancel": CANCEL, "revive": RETRY, "run_now": RUN_NOW}
 
 
 @endpoint(tag=_TAG, needs=CANCEL)
-def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
+def cancel_tasks(request: Request, selection: schemas.CancelSelection) -> schemas.Change:
     """Cancel all tasks that currently match the filters.
 
     Each request processes tasks for about half a second. Call the `continue` endpoint until `more` is false.
@@ -39,7 +37,7 @@ def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> sc
 
 
 @endpoint(tag=_TAG, needs=RETRY)
-def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
+def retry_tasks(request: Request, selection: schemas.RetrySelection) -> schemas.Change:
     """Retry all tasks that currently match the filters.
 
     Each request processes tasks for about half a second. Call the `continue` endpoint until `more` is false.
@@ -48,13 +46,13 @@ def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> sche
 
 
 @endpoint(tag=_TAG, needs=RUN_NOW)
-def run_tasks_now(request: HttpRequest, selection: schemas.RunNowSelection) -> schemas.Change:
+def run_tasks_now(request: Request, selection: schemas.RunNowSelection) -> schemas.Change:
     """Make all matching tasks due that are scheduled for later. Call the `continue` endpoint until `more` is false."""
     return _start_change(request, "run_now", selection, selection.status or "PENDING,HELD")
 
 
-def _start_change(request: HttpRequest, verb: tasks.Verb, selection: Any, status: str) -> schemas.Change:
-    backend, caller = scope.backend(selection.backend), get_caller(request)
+def _start_change(request: Request, verb: tasks.Verb, selection: Any, status: str) -> schemas.Change:
+    backend, caller = scope.backend(selection.backend), request.auth
     alias = backend.settings.database
     task_search = filters.build_search(selection, status, backend.alias, caller)
     queues = filters.split_names(selection.queue, "queue") if selection.queue else []
@@ -96,23 +94,23 @@ def _change_next_tasks(alias: str, change: BulkChange, caller: Caller) -> schema
 
 
 @endpoint(tag=_TAG, needs=VIEW_TASKS)
-def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
+def get_change(request: Request, change_id: UUID) -> schemas.Change:
     """Show the progress of a bulk change."""
-    return _serialize_change(_find_change(change_id, get_caller(request))[1])
+    return _serialize_change(_find_change(change_id, request.auth)[1])
 
 
 @endpoint(tag=_TAG, needs=CHANGE, is_repeatable=True)
-def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
+def continue_change(request: Request, change_id: UUID) -> schemas.Change:
     """Continue a bulk change for about half a second.
 
     This requires the same permissions as starting the change.
     """
     alias, change = _get_permitted_change(request, change_id)
-    return _run_step(alias, change, get_caller(request))
+    return _run_step(alias, change, request.auth)
 
 
 @endpoint(tag=_TAG, needs=CHANGE)
-def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
+def stop_change(request: Request, change_id: UUID) -> schemas.Change:
     """Stop a bulk change. Changes that were already made are not undone.
 
     This requires the same permissions as starting the change.
@@ -122,13 +120,13 @@ def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
         is_stopped = bulk.stop(alias, change.pk)
         change = BulkChange.objects.using(alias).get(pk=change.pk)
     if is_stopped:
-        log_lines.API_BULK_STOPPED.log(caller=get_caller(request).name, change_id=change.pk)
+        log_lines.API_BULK_STOPPED.log(caller=request.auth.name, change_id=change.pk)
     return _serialize_change(change)
 
 
-def _get_permitted_change(request: HttpRequest, change_id: UUID) -> tuple[str, BulkChange]:
+def _get_permitted_change(request: Request, change_id: UUID) -> tuple[str, BulkChange]:
     """Return the database alias and the bulk change, if the caller has permission to start such a change."""
-    caller = get_caller(request)
+    caller = request.auth
     alias, change = _find_change(change_id, caller)
     requirement = _VERB_REQUIREMENTS.get(change.verb)
     if requirement is None or not caller.has_access(requirement):

@@ -6,12 +6,11 @@ from typing import Any
 from uuid import UUID
 
 from django.db import Error
-from django.http import HttpRequest
 from django.utils import translation
 
 from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.api import decision, enqueue, schemas, scope
-from django_dhara.api.access import CORRECT, RETRY, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CORRECT, RETRY, VIEW_TASKS, Caller, Request
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import find_task_database, log_changes, require_parts, task_not_found
@@ -24,13 +23,13 @@ from django_dhara.operate.transitions import ChangeResult
 
 
 @endpoint(tag="tasks", needs=CORRECT, problems=(409,))
-def correct_task(request: HttpRequest, task_id: UUID, item: schemas.CorrectedArguments) -> schemas.Retried:
+def correct_task(request: Request, task_id: UUID, item: schemas.CorrectedArguments) -> schemas.Retried:
     """Correct the arguments of a DEAD or CANCELED task, and retry it.
 
     Unlike a new task, it keeps its id, steps, messages, idempotency key and place in its flow. The function must be
     among the `ADMIN_FUNCTIONS`. With `from_step`, a user also needs `revive_task`.
     """
-    caller = get_caller(request) if item.from_step is None else RETRY(request)
+    caller = request.auth if item.from_step is None else RETRY(request)
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias), translation.override("en"):
         locked = _lock(alias, task_id, item)
@@ -64,14 +63,14 @@ def _lock(alias: str, task_id: UUID, item: schemas.CorrectedArguments) -> Locked
     return locked
 
 
-def _check_function(request: HttpRequest, task: Any, caller: Caller) -> None:
+def _check_function(request: Request, task: Any, caller: Caller) -> None:
     """Apply the admin's guards, since a correction can send a redacted value elsewhere, which a new task cannot."""
     decision.require_function(request, caller, task)
     if getattr(task, "unique", None):
         enqueue.check_keys(task, caller, "arguments")
 
 
-def _correct(request: HttpRequest, locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
+def _correct(request: Request, locked: LockedTask, item: schemas.CorrectedArguments, caller: Caller) -> None:
     stored = locked.stored
     given = {name: value for name, value in item.arguments.items() if not stored.is_as_shown(name, value)}
     try:

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
 from django.core.exceptions import ValidationError
-from django.http import HttpRequest
 from django.utils import translation
 
 from django_dhara import models
@@ -22,7 +21,7 @@ from django_dhara.access import redaction
 from django_dhara.access.chosen_rows import Chooser, check_rows
 from django_dhara.access.starts import follower_names, may_run, may_start
 from django_dhara.access.stored_call import StoredCall
-from django_dhara.api.access import Caller, get_caller
+from django_dhara.api.access import Caller, Request
 from django_dhara.api.problems import Problem
 from django_dhara.database.sql import chunks
 from django_dhara.operate.fleet import serves_queue
@@ -58,7 +57,7 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
         raise error
 
 
-def require_function(request: HttpRequest, caller: Caller, task: Any) -> None:
+def require_function(request: Request, caller: Caller, task: Any) -> None:
     """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
     if not may_start(request if caller.is_user else None, task):
         if task.module_path in redaction.mail_functions():
@@ -70,9 +69,9 @@ def require_function(request: HttpRequest, caller: Caller, task: Any) -> None:
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 
 
-def require_rows(request: HttpRequest, value: Any, stored: StoredCall | None, field: str) -> None:
+def require_rows(request: Request, value: Any, stored: StoredCall | None, field: str) -> None:
     """Raise `Problem` unless the admin would let a user choose the model instances in this value."""
-    if get_caller(request).is_user:
+    if request.auth.is_user:
         try:
             with translation.override("en"):
                 check_rows(value, Chooser(request), stored)
@@ -101,13 +100,11 @@ def allows(caller: Caller, subject: Subject) -> bool:
         case models.BulkChange():  # a bulk change only affects the queues of the caller who started it
             return subject.user_name == caller.name
         case models.Worker():
-            included, excluded = queue_names(subject.queues), queue_names(subject.exclude_queues)
-            return any(serves_queue(queue, included, excluded) for queue in caller.queues)
+            return any(serves_queue(queue, subject.queues, subject.exclude_queues) for queue in caller.queues)
         case AllQueues():
             return False
         case _:
-            queue = _subject_queue(subject)
-            return queue is not None and caller.can_use_queue(queue)
+            return _subject_queue(subject) in caller.queues
 
 
 def _subject_queue(subject: str | models.Task | models.Schedule | CallKeys) -> str | None:
@@ -150,8 +147,3 @@ def _function_queue(function: str) -> str | None:
     registry.try_discover()  # if a module cannot be imported, its functions stay unknown and access is denied
     task = registry.known(function)
     return task.queue_name if task else None
-
-
-def queue_names(column: Any) -> list[str]:
-    """Return the queue names in a JSON column, which should be a list of strings. Invalid values are ignored."""
-    return [name for name in column if isinstance(name, str)] if isinstance(column, list) else []

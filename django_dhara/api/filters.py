@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara import search
@@ -14,13 +13,6 @@ from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import Selection, TaskListQuery
 from django_dhara.search import Search, Term, Value
 from django_dhara.tasks import registry
-
-
-class Page(NamedTuple):
-    """The task ids on one page, and the cursor of the next page (None on the last page)."""
-
-    ids: Sequence[UUID]
-    next: str | None
 
 
 def build_search(query: TaskListQuery | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
@@ -75,25 +67,23 @@ def _exact_term(field: str, *texts: str) -> Term:
     return Term(field, tuple(Value(text, exact=True) for text in texts))
 
 
-def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, offset: int) -> Page:
-    """Return one page of matching tasks. `asked` is the search to run; if it is None, the page is empty.
+def page(alias: str, asked: Search | None, query: TaskListQuery) -> tuple[Sequence[UUID], str | None]:
+    """Return the ids on one page of a search, and the cursor of the next page. Without a search, the page is empty.
 
     Raises:
-        Problem: the cursor is not valid for this list, or the offset is too large for a single request.
+        CursorError: the cursor is not valid for this list.
+        Problem: the offset is too large for a single request.
         TooSlow: the search takes too long.
     """
     if asked is None:
-        return Page([], None)
-    try:
-        with scope.time_limited_transaction(alias):
-            result = search.page(alias, asked, cursor=decode_cursor(cursor), size=offset + limit)
-    except search.CursorError:
-        raise Problem("invalid", "The cursor is not valid for this list.", field="cursor") from None
-    if result.older and len(result.ids) < offset:
+        return [], None
+    with scope.time_limited_transaction(alias):
+        result = search.page(alias, asked, cursor=decode_cursor(query.cursor), size=query.offset + query.limit)
+    if result.older and len(result.ids) < query.offset:
         raise Problem(
             "invalid", "The offset is too large for one request. Use the `next` cursor instead.", field="offset"
         )
-    return Page(result.ids[offset:], encode_cursor(result.older) if result.older else None)
+    return result.ids[query.offset :], encode_cursor(result.older) if result.older else None
 
 
 def encode_cursor(cursor: str) -> str:

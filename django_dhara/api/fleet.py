@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from django.db.models import F
-from django.http import HttpRequest
 from ninja import Query
 
 from django_dhara import stats
 from django_dhara.api import decision, schemas, scope
-from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS, Caller, get_caller
+from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS, Caller, Request
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.encoding.payload import plain
@@ -25,9 +24,9 @@ _MAX_ROWS = 500
 
 
 @endpoint(tag="queues", needs=VIEW_QUEUES)
-def list_queues(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Queues:
+def list_queues(request: Request, query: Query[schemas.BackendQuery]) -> schemas.Queues:
     """List a backend's queues (up to 500). A queue is listed if it is in TASKS, has unfinished tasks, or is paused."""
-    backend, caller = scope.backend(query.backend), get_caller(request)
+    backend, caller = scope.backend(query.backend), request.auth
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         backlogs = {row.queue: row for row in stats.waiting(alias, backend.alias)}
@@ -60,19 +59,19 @@ def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCou
 
 
 @endpoint(tag="queues", needs=PAUSE, is_repeatable=True)
-def pause_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
+def pause_queue(request: Request, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Pause a queue. Workers stop claiming its tasks, and durable tasks stop between steps."""
     return _set_paused(request, name, query, paused=True)
 
 
 @endpoint(tag="queues", needs=PAUSE, is_repeatable=True)
-def resume_queue(request: HttpRequest, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
+def resume_queue(request: Request, name: str, query: Query[schemas.BackendQuery]) -> schemas.Paused:
     """Resume a queue."""
     return _set_paused(request, name, query, paused=False)
 
 
-def _set_paused(request: HttpRequest, name: str, query: schemas.BackendQuery, *, paused: bool) -> schemas.Paused:
-    backend, caller = scope.backend(query.backend), get_caller(request)
+def _set_paused(request: Request, name: str, query: schemas.BackendQuery, *, paused: bool) -> schemas.Paused:
+    backend, caller = scope.backend(query.backend), request.auth
     _check_queue_access(name, caller)
     try:
         with scope.time_limited_transaction(backend.settings.database):
@@ -106,9 +105,9 @@ def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
 
 
 @endpoint(tag="workers", needs=VIEW_WORKERS)
-def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> schemas.Workers:
+def list_workers(request: Request, query: Query[schemas.BackendQuery]) -> schemas.Workers:
     """List the workers of a backend."""
-    backend, caller = scope.backend(query.backend), get_caller(request)
+    backend, caller = scope.backend(query.backend), request.auth
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
         rows = fleet.workers(alias).filter(backend=backend.alias)
@@ -121,17 +120,17 @@ def list_workers(request: HttpRequest, query: Query[schemas.BackendQuery]) -> sc
 def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
     fields = {name: getattr(row, name) for name in schemas.Worker.model_fields}
     for name in ("queues", "exclude_queues"):
-        fields[name] = _allowed_queues(decision.queue_names(fields[name]), caller)
+        fields[name] = _allowed_queues(fleet.parse_queue_names(fields[name]), caller)
     return schemas.Worker(**fields)
 
 
 @endpoint(tag="stats", needs=VIEW_TASKS)
-def get_stats(request: HttpRequest, query: Query[schemas.StatsQuery]) -> schemas.Stats:
+def get_stats(request: Request, query: Query[schemas.StatsQuery]) -> schemas.Stats:
     """Show the current task counts, and statistics for a recent period by queue and function.
 
     For a token that is limited to some queues, the counts of other queues are left out, and `now` is null.
     """
-    backend, caller = scope.backend(query.backend), get_caller(request)
+    backend, caller = scope.backend(query.backend), request.auth
     alias = backend.settings.database
     has_all_queues = decision.allows(caller, decision.AllQueues())
     with scope.time_limited_transaction(alias):

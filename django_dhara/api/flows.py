@@ -6,52 +6,51 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from uuid import UUID
 
-from django.http import HttpRequest
-
 from django_dhara.api import decision, schemas, scope, tasks
-from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, Request
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
 from django_dhara.flows.operations import revivable_in_flow
+from django_dhara.tasks.backends import dhara_backends
 from django_dhara.telemetry import log_lines
 
 _TAG = "flows"
 
 
 @endpoint(tag=_TAG, needs=VIEW_TASKS)
-def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
+def get_flow(request: Request, task_id: UUID) -> schemas.Flow:
     """Count the tasks in a flow by status.
 
     A flow is a group of tasks that are connected by dependencies. A token must be valid for all their queues.
     """
-    with _open_flow(task_id, get_caller(request)) as (flow, _):
+    with _open_flow(task_id, request.auth) as (flow, _):
         counts = flow.counts()
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
 
 @endpoint(tag=_TAG, needs=CANCEL, is_repeatable=True)
-def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+def cancel_flow(request: Request, task_id: UUID) -> schemas.FlowChanged:
     """Cancel all unfinished tasks in a flow."""
     return _change_flow(request, task_id, Flow.cancel)
 
 
 @endpoint(tag=_TAG, needs=RETRY, problems=(409,))
-def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+def retry_flow(request: Request, task_id: UUID) -> schemas.FlowChanged:
     """Retry the DEAD and CANCELED tasks in a flow."""
     return _change_flow(request, task_id, Flow.revive)
 
 
 @endpoint(tag=_TAG, needs=DELETE, problems=(409,))
-def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+def delete_flow(request: Request, task_id: UUID) -> schemas.FlowChanged:
     """Delete all tasks in a finished flow."""
     return _change_flow(request, task_id, Flow.delete)
 
 
-def _change_flow(request: HttpRequest, task_id: UUID, operation: Callable[[Flow], int]) -> schemas.FlowChanged:
-    caller = get_caller(request)
+def _change_flow(request: Request, task_id: UUID, operation: Callable[[Flow], int]) -> schemas.FlowChanged:
+    caller = request.auth
     with _open_flow(task_id, caller) as (flow, alias):
         retried_ids = revivable_in_flow(alias, task_id) if operation is Flow.revive else []
         try:
@@ -75,7 +74,7 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
     """
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
-    backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)
+    backend = next((backend.alias for backend in dhara_backends() if backend.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
     with scope.time_limited_transaction(alias, jit="off"):

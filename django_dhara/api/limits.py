@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
-from django.http import HttpRequest
 from ninja import Query
 
 from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
-from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, get_caller
+from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, Request
 from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitOverride, LimitQuery, NewPause
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
-from django_dhara.conf import project
-from django_dhara.database.sql import Execute
 from django_dhara.encoding.payload import plain
 from django_dhara.limits import overrides, probe_now
 from django_dhara.limits.keys import format_key_value
@@ -37,34 +33,32 @@ _DEFAULT_PAUSE = NewPause(reason=None, until=None)
 
 
 @endpoint(tag=_TAG, needs=SET_LIMIT)
-def set_limit(request: HttpRequest, name: str, item: LimitOverride, query: Query[LimitQuery]) -> LimitChanged:
+def set_limit(request: Request, name: str, item: LimitOverride, query: Query[LimitQuery]) -> LimitChanged:
     """Override the value of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
     return _apply_change(request, _limit_subject(request, name, query), "set", change)
 
 
 @endpoint(tag=_TAG, needs=SET_LIMIT)
-def reset_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
+def reset_limit(request: Request, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Remove the override of a limit, or of one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "reset", overrides.reset)
 
 
 @endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
-def pause_limit(
-    request: HttpRequest, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE
-) -> LimitChanged:
+def pause_limit(request: Request, name: str, query: Query[LimitQuery], item: NewPause = _DEFAULT_PAUSE) -> LimitChanged:
     """Pause a limit, or one of its keys. Durable tasks stop between steps."""
     return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
 @endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
-def resume_limit(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
+def resume_limit(request: Request, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Resume a limit, or one of its keys."""
     return _apply_change(request, _limit_subject(request, name, query), "resume", overrides.resume)
 
 
 @endpoint(tag=_TAG, needs=PAUSE_LIMIT)
-def try_breaker(request: HttpRequest, name: str, query: Query[LimitQuery]) -> LimitChanged:
+def try_breaker(request: Request, name: str, query: Query[LimitQuery]) -> LimitChanged:
     """Let a breaker send a probe at once, for one key or for all open keys. `changed` is false if none is open."""
     subject = _limit_subject(request, name, query, breaker=True)
     return _apply_change(request, subject, "try", lambda subject: probe_now.try_now(subject).is_open)
@@ -72,7 +66,7 @@ def try_breaker(request: HttpRequest, name: str, query: Query[LimitQuery]) -> Li
 
 @endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
 def pause_function(
-    request: HttpRequest, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
+    request: Request, name: str, query: Query[BackendQuery], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
     """Pause a function, by its dotted path. Durable tasks stop between steps.
 
@@ -82,16 +76,16 @@ def pause_function(
 
 
 @endpoint(tag=_TAG, needs=PAUSE_LIMIT, is_repeatable=True)
-def resume_function(request: HttpRequest, name: str, query: Query[BackendQuery]) -> LimitChanged:
+def resume_function(request: Request, name: str, query: Query[BackendQuery]) -> LimitChanged:
     """Resume a function."""
     return _apply_change(request, _function_subject(request, name, query), "resume", overrides.resume)
 
 
 @endpoint(tag=_TAG, needs=VIEW_LIMITS)
-def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schemas.Limits:
+def list_limits(request: Request, query: Query[BackendQuery]) -> limit_schemas.Limits:
     """List the limits and the paused functions of a backend."""
     backend = _authorize_backend(request, query)
-    with _read_transaction(backend.settings.database) as execute:
+    with scope.time_limited_transaction(backend.settings.database, jit="off") as execute:
         summary = limit_stats.summarize_limits(execute, backend.alias)
     return limit_schemas.Limits(
         limits=[limit_schemas.Limit(**_limit_fields(request, limit)) for limit in summary.limits],
@@ -105,13 +99,13 @@ def list_limits(request: HttpRequest, query: Query[BackendQuery]) -> limit_schem
 
 
 @endpoint(tag=_TAG, needs=VIEW_LIMITS)
-def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -> limit_schemas.LimitDetail:
+def get_limit(request: Request, name: str, query: Query[LimitDetailQuery]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its permits, and the waiting tasks."""
     subject = _limit_subject(request, name, query)
     if subject.value and redaction.hides_key(name, subject.value):
         raise Problem("invalid", "The keys are redacted, so they cannot be looked up. Omit `key`.", field="key")
-    max_tasks = limit_stats.TASKS if get_caller(request).has_access(VIEW_TASKS) else 0
-    with _read_transaction(subject.database) as execute:
+    max_tasks = limit_stats.TASKS if request.auth.has_access(VIEW_TASKS) else 0
+    with scope.time_limited_transaction(subject.database, jit="off") as execute:
         detail = limit_stats.read_limit_detail(
             execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=max_tasks
         )
@@ -130,19 +124,15 @@ def get_limit(request: HttpRequest, name: str, query: Query[LimitDetailQuery]) -
     )
 
 
-def _authorize_backend(request: HttpRequest, query: BackendQuery, default: str | None = None) -> DharaBackend:
+def _authorize_backend(request: Request, query: BackendQuery, default: str | None = None) -> DharaBackend:
     error = Problem("forbidden", "Limits and function pauses affect all queues. Use a token for all queues.")
-    decision.require(get_caller(request), decision.AllQueues(), error)
+    decision.require(request.auth, decision.AllQueues(), error)
     return scope.backend(query.backend or default)
 
 
-def _read_transaction(alias: str) -> AbstractContextManager[Execute]:
-    return limit_stats.time_limited_executor(alias, project.read_with_fallbacks().api_statement_seconds)
-
-
-def _limit_subject(request: HttpRequest, name: str, query: LimitQuery, *, breaker: bool = False) -> Subject:
+def _limit_subject(request: Request, name: str, query: LimitQuery, *, breaker: bool = False) -> Subject:
     backend = _authorize_backend(request, query)
-    with _read_transaction(backend.settings.database) as execute:
+    with scope.time_limited_transaction(backend.settings.database, jit="off") as execute:
         declared_limit = limit_stats.declared_limits(execute, backend.alias).get(name)
     if declared_limit is None:
         raise _limit_not_found(name)
@@ -157,12 +147,12 @@ def _limit_not_found(name: str) -> Problem:
     return Problem("not-found", f"There is no limit {plain(name)!r}. Use GET /limits to list all limits.")
 
 
-def _function_subject(request: HttpRequest, path: str, query: BackendQuery) -> Subject:
+def _function_subject(request: Request, path: str, query: BackendQuery) -> Subject:
     """Return the `Subject` to pause or resume for a function.
 
     The function must be registered or already paused. This allows resuming a function whose code has been removed.
     """
-    task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
+    task = registry.known(path) if path in scope.allowed_functions(request.auth) else None
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
     pause_rows = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
@@ -179,18 +169,18 @@ def _pause(item: NewPause, subject: Subject) -> bool:
         raise Problem("invalid", str(error), field="until") from None
 
 
-def _apply_change(request: HttpRequest, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:
+def _apply_change(request: Request, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:
     with scope.time_limited_transaction(subject.database):
         changed = change(subject)
     if changed:
         # Do not log the limit's key. It is derived from task arguments, and task arguments must never be logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
-        caller, target = get_caller(request).name, f"{kind} {subject.name}"
+        caller, target = request.auth.name, f"{kind} {subject.name}"
         log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=target, backend=subject.backend)
     return LimitChanged(name=subject.name, key=subject.value or None, backend=subject.backend, changed=changed)
 
 
-def _limit_fields(request: HttpRequest, limit: limit_stats.LimitState) -> dict[str, Any]:
+def _limit_fields(request: Request, limit: limit_stats.LimitState) -> dict[str, Any]:
     return {
         **_usage_fields(request, limit.whole),
         "name": limit.name,
@@ -206,9 +196,9 @@ def _limit_fields(request: HttpRequest, limit: limit_stats.LimitState) -> dict[s
     }
 
 
-def _usage_fields(request: HttpRequest, key: limit_stats.KeyState) -> dict[str, Any]:
+def _usage_fields(request: Request, key: limit_stats.KeyState) -> dict[str, Any]:
     outage = key.outage
-    if outage and not get_caller(request).has_access(VIEW_TASKS):
+    if outage and not request.auth.has_access(VIEW_TASKS):
         outage = outage._replace(task_id=None)
     return {
         "outage": outage._asdict() if outage else None,

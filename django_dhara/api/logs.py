@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from uuid import UUID
 
-from django.http import HttpRequest
 from ninja import Query
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -13,10 +12,10 @@ from django_dhara import models
 from django_dhara.access import logs
 from django_dhara.access.stored_secrets import secrets_of
 from django_dhara.api import decision, scope, tasks
-from django_dhara.api.access import VIEW_LOGS, get_caller
+from django_dhara.api.access import VIEW_LOGS, Request
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import Timestamp
-from django_dhara.api.serializers import hide_other_queues
+from django_dhara.api.serializers import make_cut
 from django_dhara.api.service import endpoint
 
 
@@ -62,7 +61,7 @@ class Logs(BaseModel):
 
 
 @endpoint(tag="tasks", needs=VIEW_LOGS)
-def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Logs:
+def list_logs(request: Request, task_id: UUID, query: Query[LogQuery]) -> Logs:
     """Read the logs of a task's runs.
 
     By default, only failed and long runs have a log. To follow a running task, repeat the request with `run` and with
@@ -70,19 +69,15 @@ def list_logs(request: HttpRequest, task_id: UUID, query: Query[LogQuery]) -> Lo
     """
     if query.after and query.run is None:
         raise Problem("invalid", "Each run numbers its lines separately, so `after` requires `run`.", field="after")
-    caller, not_found = get_caller(request), tasks.task_not_found(task_id)
+    caller, not_found = request.auth, tasks.task_not_found(task_id)
     alias = tasks.find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
         function = models.Task.objects.using(alias).filter(id=task_id).values_list("function", flat=True).first()
         rows = logs.list_logs(alias, task_id, with_lines=True)
-        secrets = secrets_of(alias, task_id)
+        cut = make_cut(alias, caller, secrets_of(alias, task_id))
         decision.require_tasks(caller, alias, [task_id], not_found)
     if function is None:
         raise not_found
-
-    def cut(text: str) -> str:
-        return secrets.mask(hide_other_queues(text, alias, caller))
-
     found = [_serialize(function, row, query.after, cut) for row in rows if query.run in (None, row.lease)]
     return Logs(logs=found)
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from django.conf import settings
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpResponse
 
 from django_dhara.api import access
 from django_dhara.api.problems import KINDS, MEDIA_TYPE
@@ -50,15 +50,15 @@ def docs_are_public() -> bool:
     return project.read_with_fallbacks().api_docs_open
 
 
-def document_view(request: HttpRequest) -> HttpResponse:
+def document_view(request: access.Request) -> HttpResponse:
     check_access(request)
     text = json.dumps(document(request.path.removesuffix("openapi.json")))
     return HttpResponse(text, content_type="application/json")
 
 
-def check_access(request: HttpRequest) -> None:
+def check_access(request: access.Request) -> None:
     """Allow any token, because its holder needs the schema whatever the scopes are."""
-    if not docs_are_public() and access.get_caller(request).is_user:
+    if not docs_are_public() and request.auth.is_user:
         access.VIEW_TASKS(request)
 
 

@@ -13,7 +13,7 @@ from django.middleware.csrf import get_token
 from django.shortcuts import render
 from django.views.decorators.http import require_safe
 
-from django_dhara.api import openapi, problems
+from django_dhara.api import access, openapi, problems
 
 #: The package, the folder and the media type of each file that the page loads.
 FILES = {
@@ -23,7 +23,7 @@ FILES = {
 }
 
 
-def page_view(request: HttpRequest) -> HttpResponse:
+def page_view(request: access.Request) -> HttpResponse:
     openapi.check_access(request)
     return render(request, "dhara/api.html", {"request": request, "csrf": get_token(request)})
 

@@ -17,6 +17,7 @@ from ninja.errors import ValidationError
 from django_dhara.database import tuning
 from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.errors import IsolationError
+from django_dhara.search import CursorError
 from django_dhara.telemetry import log_lines
 
 MEDIA_TYPE = "application/problem+json"
@@ -107,20 +108,20 @@ def unavailable_error(detail: str) -> Problem:
 
 def error_response(request: HttpRequest, error: Exception) -> HttpResponse:
     """Return the response for a request whose view has raised an exception."""
-    problem = from_exception(error) or _report_unexpected_error(request)
+    problem = error if isinstance(error, Problem) else _from_exception(error) or _report_unexpected_error(request)
     status = KINDS[problem.kind].status
     return HttpResponse(json.dumps(problem.document()), status=status, content_type=MEDIA_TYPE, headers=problem.headers)
 
 
-def from_exception(error: BaseException) -> Problem | None:
+def _from_exception(error: BaseException) -> Problem | None:
     """Convert an exception to a `Problem`. Returns None if the exception is unexpected."""
     match error:
-        case Problem():
-            return error
         case ValidationError():
             return _from_validation_errors(error.errors)
         case Http404():
             return Problem("not-found", "No endpoint matches this URL.")
+        case CursorError():
+            return Problem("invalid", "The cursor is not valid for this list.", field="cursor")
         case RequestDataTooBig():
             return Problem("too-large", "The body is too large.")
         case SuspiciousOperation() | BadRequest() | UnreadablePostError():

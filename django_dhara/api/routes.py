@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django.http import HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.cache import get_conditional_response, set_response_etag
 
 from django_dhara.api import (
@@ -50,7 +50,7 @@ def guard_view(
         request.method = "GET" if original_method == "HEAD" else original_method
         try:
             if not is_open():
-                request.dhara_caller = access.authenticate(request)  # type: ignore[attr-defined]
+                request.auth = access.authenticate(request)  # type: ignore[attr-defined]
             body.read_body(request)
             response = _raise_for_405(view(request, *args, **kwargs))
         except Exception as error:  # noqa: BLE001 - every error becomes a problem document
@@ -82,7 +82,7 @@ def _add_cache_headers(request: HttpRequest, response: HttpResponse) -> HttpResp
 
 
 def _not_found(request: HttpRequest) -> HttpResponse:
-    raise Problem("not-found", "No endpoint matches this URL.")
+    raise Http404
 
 
 def _dispatch_ambiguous_url(action_view: View, detail_view: View, verb: str) -> View:

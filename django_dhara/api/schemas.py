@@ -28,7 +28,6 @@ from django_dhara.encoding import user_text
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.operate.arguments import parse_spread
-from django_dhara.states import State
 from django_dhara.tasks.after import When
 from django_dhara.tasks.options import MAX_DELAY, check_queue
 
@@ -521,7 +520,3 @@ class ProblemDocument(BaseModel):
         description=f"Up to {MAX_ERRORS} fields that failed schema validation or, if there are none, those of the "
         "first task that was rejected.",
     )
-
-
-#: All task states. A test checks that `Status` lists the same values.
-STATUSES = tuple(State.values)

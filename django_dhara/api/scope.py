@@ -12,15 +12,10 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
-from django_dhara.database import tuning
+from django_dhara.database import sql, tuning
 from django_dhara.encoding.payload import plain
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import dhara_backends
-
-
-def backends() -> list[DharaBackend]:
-    """Return the Dhara backends, in the order of the TASKS setting."""
-    return list(dhara_backends())
 
 
 def backend(alias: str | None) -> DharaBackend:
@@ -32,7 +27,7 @@ def backend(alias: str | None) -> DharaBackend:
     if shards.is_sharded(name := "default" if alias is None else alias):
         detail = f"TASKS[{name!r}] is sharded. Set `backend` to one of {', '.join(shards.expand(name))}."
         raise Problem("invalid", detail, field="backend")
-    matches = [candidate for candidate in backends() if alias in (None, candidate.alias)]
+    matches = [candidate for candidate in dhara_backends() if alias in (None, candidate.alias)]
     if not matches:
         raise Problem("invalid", f"TASKS has no Dhara backend {plain(alias)!r}.", field="backend")
     return matches[0]
@@ -53,7 +48,7 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
         raise Problem("invalid", "A parameter takes only one value. Send a request for each value.", errors=repeated)
 
 
-def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[object]:
+def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[sql.Execute]:
     """Return a transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
     return tuning.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 

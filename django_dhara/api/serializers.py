@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from django.db.models import TextField
@@ -45,7 +45,7 @@ def serialize_summaries(rows: Iterable[models.Task], alias: str, caller: Caller)
     return [schemas.Summary(**_common_fields(row, caller, secrets.get(row.id, Secrets()))) for row in rows]
 
 
-def _common_fields(row: models.Task, caller: Caller | None, secrets: Secrets) -> dict[str, Any]:
+def _common_fields(row: models.Task, caller: Caller, secrets: Secrets) -> dict[str, Any]:
     failed_runs = row.failures + row.lost
     is_running, is_queued = row.state == State.RUNNING, row.state in QUEUED
     return {
@@ -72,20 +72,20 @@ def _common_fields(row: models.Task, caller: Caller | None, secrets: Secrets) ->
     }
 
 
-def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
+def _visible_reason(row: models.Task, caller: Caller) -> str | None:
     """Return the task's `reason` field.
 
     For callers who are restricted to certain queues, details about the task's dependencies are omitted.
     """
-    if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
+    if caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
     reason = reasons.visible_reason(row)
     return reason and hide_other_queues(reason, str(row._state.db), caller)  # noqa: SLF001 - documented by Django
 
 
-def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
+def _waits_for(row: models.Task, alias: str, caller: Caller) -> str | None:
     wait = waits_of(sql.on(alias), [row]).get(row.id)
-    if wait is None and caller and caller.queues and row.state == State.HELD:
+    if wait is None and caller.queues and row.state == State.HELD:
         return "other tasks" if row.awaits else "its turn"
     with translation.override("en"):
         text = describe_wait(wait.record) if wait else reasons.waits_for(alias, row)
@@ -105,11 +105,12 @@ def fetch_task_row(alias: str, id_: Any, *, warnings: bool = True) -> Any:
     return (with_warnings(rows) if warnings else rows).first()
 
 
-def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
+def serialize_task(row: Any, alias: str, caller: Caller) -> schemas.Task:
     """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
     options = parse_json_column(row.options_text)
     task_retention = stored_options.retention({OPTIONS_KEY: options})
     secrets = find_secrets(registry.find(row.function), row.payload_text, row.layout)
+    may_see_logs, cut = caller.has_access(VIEW_LOGS), make_cut(alias, caller, secrets)
     result, progress, metadata = (
         text and secrets.mask_json(text) for text in (row.result_text, row.progress_text, row.metadata_text)
     )
@@ -120,20 +121,16 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
         payload={"args": [], "kwargs": {}}
         if task_retention.erased
         else redacted_payload(row.function, row.payload_text, row.layout),
-        result=parse_json_column(
-            result and logs.display_result(row.function, result, may_see_logs=may_see_logs(caller))
-        ),
+        result=parse_json_column(result and logs.display_result(row.function, result, may_see_logs=may_see_logs)),
         progress=parse_json_column(progress),
         metadata=parse_json_object(metadata),
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
-        errors=_serialize_runs(row, alias, caller, secrets),
+        errors=_serialize_runs(row, alias, cut, may_see_logs=may_see_logs),
         warnings=[
             schemas.TaskWarning(kind=kind, message=message, at=at)
-            for kind, message, at in logs.display_warnings(
-                row, cut=lambda text: secrets.mask(hide_other_queues(text, alias, caller))
-            )
+            for kind, message, at in logs.display_warnings(row, cut=cut)
         ],
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
@@ -143,12 +140,8 @@ def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schema
     )
 
 
-def may_see_logs(caller: Caller | None) -> bool:
-    return caller is None or caller.has_access(VIEW_LOGS)
-
-
 def serialize_enqueued(
-    result: TaskResult, max_attempts: int, caller: Caller | None = None, stored: models.Task | None = None
+    result: TaskResult, max_attempts: int, caller: Caller, stored: models.Task | None
 ) -> schemas.Enqueued:
     """Serialize a task that has just been enqueued. `stored` is its database row, if that has been fetched."""
     task: Any = result.task
@@ -212,38 +205,35 @@ def parse_json_object(text: str | None) -> dict[str, Any] | None:
     return value if isinstance(value, dict) else None
 
 
-def hide_other_queues(text: str, alias: str, caller: Caller | None) -> str:
+def hide_other_queues(text: str, alias: str, caller: Caller) -> str:
     """Cut off an error's text where it starts to quote the failure of a task that the caller may not see."""
-    if not (caller and caller.queues and (quotes := [*QUOTED_FAILURE.finditer(text)])):
+    if not (caller.queues and (quotes := [*QUOTED_FAILURE.finditer(text)])):
         return text
     rows = models.Task.objects.using(alias).filter(id__in={quote[1] for quote in quotes})
     visible_ids = {str(id_) for id_, queue in rows.values_list("id", "queue") if decision.allows(caller, queue)}
-    hidden = next((quote for quote in quotes if quote[1] not in visible_ids), None)
-    return (
-        f"{text[: hidden.start()]}A task has failed that was deleted, or that this token cannot see."
-        if hidden
-        else text
-    )
+    for quote in quotes:
+        if quote[1] not in visible_ids:
+            return f"{text[: quote.start()]}A task has failed that was deleted, or that this token cannot see."
+    return text
 
 
-def _serialize_runs(row: models.Task, alias: str, caller: Caller | None, secrets: Secrets) -> list[schemas.Run]:
-    recent_runs: list[Any] = list(
-        models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS]
-    )
+def make_cut(alias: str, caller: Caller, secrets: Secrets) -> Callable[[str], str]:
+    """Return a function that removes a task's secrets, and the failures of hidden tasks, from a text."""
+    return lambda text: secrets.mask(hide_other_queues(text, alias, caller))
+
+
+def _serialize_runs(row: Any, alias: str, cut: Callable[[str], str], *, may_see_logs: bool) -> list[schemas.Run]:
+    recent_runs: Any = models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS]
     return [
         schemas.Run(
             attempt=run.number,
             ended=run.ended,
             error=run.error_class,
-            message=secrets.mask(hide_other_queues(run.message, alias, caller)),
-            traceback=logs.display_traceback(
-                row.function,
-                secrets.mask(hide_other_queues(run.traceback, alias, caller)),
-                may_see_logs=may_see_logs(caller),
-            ),
+            message=cut(run.message),
+            traceback=logs.display_traceback(row.function, cut(run.traceback), may_see_logs=may_see_logs),
             worker_id=run.worker_id,
             started_at=run.started_at,
             ended_at=run.ended_at,
         )
-        for run in reversed(recent_runs)
+        for run in reversed(list(recent_runs))
     ]

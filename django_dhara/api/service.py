@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
-from datetime import datetime
 from functools import partial, wraps
 from typing import Any, TypeVar
 from uuid import UUID
 
 from django.http import HttpRequest
 from ninja import NinjaAPI
-from ninja.renderers import BaseRenderer
+from ninja.renderers import JSONRenderer
 from pydantic import BaseModel
 
 from django_dhara import __version__, compat
@@ -32,19 +30,8 @@ _KEY_HEADER = "Idempotency-Key"
 _PLACES = {name: (route, method) for route, names in ENDPOINTS.items() for method, name in names.items()}
 
 
-class Renderer(BaseRenderer):
-    media_type = "application/json"
-
-    def render(self, request: HttpRequest, data: Any, *, response_status: int) -> Any:
-        return json.dumps(data, default=_json_default, separators=(",", ":"), allow_nan=False)
-
-
-def _json_default(value: object) -> str:
-    if isinstance(value, datetime):
-        return value.isoformat()
-    if isinstance(value, UUID):
-        return str(value)
-    raise TypeError(f"Cannot serialize a value of type {type(value).__name__} in a response")
+class Renderer(JSONRenderer):
+    json_dumps_params = {"separators": (",", ":"), "allow_nan": False}  # noqa: RUF012 - django-ninja only reads it
 
 
 class Api(NinjaAPI):

@@ -5,13 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from uuid import UUID
 
-from django.http import HttpRequest
 from ninja import Query
 
 from django_dhara import models
 from django_dhara.access import steps
 from django_dhara.api import decision, enqueue, schemas, scope, serializers, step_schemas, tasks
-from django_dhara.api.access import RETRY, SEND, SKIP_SLEEP, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import RETRY, SEND, SKIP_SLEEP, VIEW_LOGS, VIEW_TASKS, Caller, Request
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.step_schemas import MAX_CALLS, MAX_VALUE_LENGTH
@@ -24,6 +23,7 @@ from django_dhara.operate.tasks import Verb
 from django_dhara.states import StepKind
 from django_dhara.steps import messages, waiting
 from django_dhara.tasks import shards
+from django_dhara.tasks.backends import dhara_backends
 from django_dhara.tasks.calls import find_in_backend
 from django_dhara.telemetry import log_lines
 
@@ -31,9 +31,9 @@ _TAG = "steps"
 
 
 @endpoint(tag=_TAG, needs=VIEW_TASKS)
-def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.StepListQuery]) -> step_schemas.Steps:
+def list_steps(request: Request, task_id: UUID, query: Query[step_schemas.StepListQuery]) -> step_schemas.Steps:
     """List the steps, waits and messages of a task."""
-    caller = get_caller(request)
+    caller = request.auth
     alias = tasks.find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
         total = steps.count_steps(alias, task_id)
@@ -46,7 +46,7 @@ def list_steps(request: HttpRequest, task_id: UUID, query: Query[step_schemas.St
             limit=query.limit,
             length=MAX_VALUE_LENGTH,
             calls=MAX_CALLS,
-            may_see_logs=serializers.may_see_logs(caller),
+            may_see_logs=caller.has_access(VIEW_LOGS),
         )
         wait = waiting.current_waits(sql.on(alias), [task_id]).get(task_id)
         decision.require_tasks(caller, alias, [task_id], tasks.task_not_found(task_id))
@@ -79,20 +79,20 @@ def _serialize_step(
 
 
 @endpoint(tag=_TAG, needs=SKIP_SLEEP, problems=(409,), is_repeatable=True)
-def skip_sleep(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> step_schemas.Skipped:
+def skip_sleep(request: Request, task_id: UUID, item: step_schemas.NamedStep) -> step_schemas.Skipped:
     """End a sleep of a task, so that the task continues as soon as possible."""
-    _change_at_step("skip_sleep", task_id, item.name, get_caller(request), "The task is not in a sleep with this name.")
+    _change_at_step("skip_sleep", task_id, item.name, request.auth, "The task is not in a sleep with this name.")
     return step_schemas.Skipped(id=task_id, answer="skipped")
 
 
 @endpoint(tag=_TAG, needs=RETRY, problems=(409,))
-def retry_from_step(request: HttpRequest, task_id: UUID, item: step_schemas.NamedStep) -> schemas.Retried:
+def retry_from_step(request: Request, task_id: UUID, item: step_schemas.NamedStep) -> schemas.Retried:
     """Retry a DEAD or CANCELED task from a step that is FAILED or TIMED_OUT.
 
     The failure is forgotten, so the step runs again. All other steps are kept, including those that have followed it.
     """
     refusal = "Only DEAD or CANCELED tasks can be retried."
-    caller, warnings = get_caller(request), []
+    caller, warnings = request.auth, []
     alias = tasks.find_task_database(task_id, caller)
     # If there is no such failure, the change reports that, or else that the task cannot be retried at all.
     with suppress(ValueError), scope.time_limited_transaction(alias):
@@ -112,18 +112,18 @@ def _change_at_step(verb: Verb, task_id: UUID, name: str, caller: Caller, refusa
 
 
 @endpoint(tag=_TAG, needs=SEND, is_repeatable=True)
-def send_message(request: HttpRequest, task_id: UUID, item: step_schemas.NewMessage) -> step_schemas.Sent:
+def send_message(request: Request, task_id: UUID, item: step_schemas.NewMessage) -> step_schemas.Sent:
     """Send a message to a task.
 
     The message may arrive before the task waits for it. It is safe to repeat the request. The status is 200 whenever
     the task exists, and `answer` says whether the message counts.
     """
-    caller = get_caller(request)
+    caller = request.auth
     return _send(tasks.find_task_database(task_id, caller), task_id, item, caller, tasks.task_not_found(task_id))
 
 
 @endpoint(tag=_TAG, needs=SEND, is_repeatable=True)
-def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage) -> step_schemas.Sent:
+def send_keyed_message(request: Request, item: step_schemas.NewKeyedMessage) -> step_schemas.Sent:
     """Send a message to the task that has a function and an idempotency key.
 
     Use this for webhooks, which know an order's number but not a task's id. The responses are the same as for a message
@@ -144,10 +144,10 @@ def send_keyed_message(request: HttpRequest, item: step_schemas.NewKeyedMessage)
     if not databases:
         raise not_found
     if len(databases) > 1:
-        decision.require(get_caller(request), function.queue_name, not_found)
+        decision.require(request.auth, function.queue_name, not_found)
         raise Problem("invalid", "Several shards have a task with this key. Set `backend`.", field="backend")
     [(task_id, database)] = databases.items()
-    return _send(database, task_id, item, get_caller(request), not_found)
+    return _send(database, task_id, item, request.auth, not_found)
 
 
 def _send(
@@ -174,5 +174,5 @@ def _send(
 
 def _backend_of(row: models.Task, alias: str) -> DharaBackend:
     """Return the task's backend or, if it belongs to another project, any backend in the same database."""
-    candidates = [backend for backend in scope.backends() if backend.settings.database == alias]
+    candidates = [backend for backend in dhara_backends() if backend.settings.database == alias]
     return next((backend for backend in candidates if backend.alias == row.backend), candidates[0])

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 from uuid import UUID
 
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpResponse
 from ninja import Query
 from ninja.responses import Status
 
 from django_dhara import models
 from django_dhara.api import decision, enqueue, filters, schemas, scope, serializers
-from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, get_caller
+from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, Request
 from django_dhara.api.guesses import key_conflict_error
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
@@ -39,29 +39,27 @@ _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits
 
 
 @endpoint(tag=_TAG, needs=ENQUEUE, answers={201: schemas.Enqueued, 200: schemas.Enqueued}, problems=(409,))
-def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResponse) -> Status[schemas.Enqueued]:
+def enqueue_task(request: Request, item: schemas.NewTask, response: HttpResponse) -> Status[schemas.Enqueued]:
     """Enqueue a task.
 
     If the function already has a task with this idempotency key and payload, that task is returned with status 200. A
     caller who may enqueue tasks but not view them does not see its result or errors, or the payload of a unique or
     corrected task. The key can also be sent in the header `Idempotency-Key`.
     """
-    caller = get_caller(request)
-    result = enqueue.enqueue(item, caller)
+    result = enqueue.enqueue(item, request.auth)
     response["Location"] = f"{request.path}/{result.id}"
-    return Status(200 if result.duplicate else 201, _serialize_results([result], caller)[0])
+    return Status(200 if result.duplicate else 201, _serialize_results([result], request.auth)[0])
 
 
 @endpoint(tag=_TAG, needs=ENQUEUE, answers={201: schemas.EnqueuedTasks, 200: schemas.EnqueuedTasks}, problems=(409,))
-def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
+def enqueue_tasks(request: Request, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
     """Enqueue several tasks on one backend. Either all of them are enqueued, or none.
 
     The response is 200 if all of their idempotency keys already existed. Errors identify the offending task.
     """
-    caller = get_caller(request)
-    results = enqueue.enqueue_all(bulk.tasks, caller)
+    results = enqueue.enqueue_all(bulk.tasks, request.auth)
     all_duplicates = all(result.duplicate for result in results)
-    body = schemas.EnqueuedTasks(tasks=_serialize_results(results, caller))
+    body = schemas.EnqueuedTasks(tasks=_serialize_results(results, request.auth))
     return Status(200 if all_duplicates else 201, body)
 
 
@@ -101,27 +99,27 @@ def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Tas
 
 
 @endpoint(tag=_TAG, needs=VIEW_TASKS)
-def list_tasks(request: HttpRequest, query: Query[schemas.TaskListQuery]) -> schemas.Tasks:
+def list_tasks(request: Request, query: Query[schemas.TaskListQuery]) -> schemas.Tasks:
     """List tasks.
 
     Tasks are sorted newest first: by finish time if `status` is a final status, and by enqueue time otherwise. A page
     can have fewer tasks than `limit` and still not be the last, so follow `next` until it is null. `offset` is slower
     than `next`.
     """
-    backend, caller = scope.backend(query.backend), get_caller(request)
+    backend, caller = scope.backend(query.backend), request.auth
     alias = backend.settings.database
     task_search = filters.build_search(query, query.status, backend.alias, caller)
-    page = filters.page(alias, task_search, limit=query.limit, cursor=query.cursor, offset=query.offset)
+    ids, next_cursor = filters.page(alias, task_search, query)
     with scope.time_limited_transaction(alias):
-        by_id = models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(page.ids)
-        summaries = serializers.serialize_summaries((by_id[id_] for id_ in page.ids if id_ in by_id), alias, caller)
-    return schemas.Tasks(tasks=summaries, next=page.next)
+        by_id = models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(ids)
+        summaries = serializers.serialize_summaries((by_id[id_] for id_ in ids if id_ in by_id), alias, caller)
+    return schemas.Tasks(tasks=summaries, next=next_cursor)
 
 
 @endpoint(tag=_TAG, needs=VIEW_TASKS)
-def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
+def get_task(request: Request, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
-    caller = get_caller(request)
+    caller = request.auth
     alias = find_task_database(task_id, caller)
     with scope.time_limited_transaction(alias):
         row = serializers.fetch_task_row(alias, task_id)
@@ -153,23 +151,23 @@ def task_not_found(task_id: UUID) -> Problem:
 
 
 @endpoint(tag=_TAG, needs=CANCEL)
-def cancel_task(request: HttpRequest, task_id: UUID, query: Query[schemas.CancelQuery] = _NO_QUERY) -> schemas.Canceled:
+def cancel_task(request: Request, task_id: UUID, query: Query[schemas.CancelQuery] = _NO_QUERY) -> schemas.Canceled:
     """Cancel a task, or its whole job. Tasks that wait for its success are canceled, too.
 
     A token must be valid for the queues of all tasks of the job.
     """
-    tally, _ = change_task("cancel", task_id, get_caller(request), **query.model_dump(exclude_none=True))
+    tally, _ = change_task("cancel", task_id, request.auth, **query.model_dump(exclude_none=True))
     outcome: Any = tally.outcomes.get(task_id, "finished")
     return schemas.Canceled(id=task_id, answer=outcome)
 
 
 @endpoint(tag=_TAG, needs=RETRY, problems=(409,))
-def retry_task(request: HttpRequest, task_id: UUID, query: Query[schemas.RetryQuery] = _PLAIN_RETRY) -> schemas.Retried:
+def retry_task(request: Request, task_id: UUID, query: Query[schemas.RetryQuery] = _PLAIN_RETRY) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and its attempt count is reset.
 
     The tasks that were canceled together with it are retried too, even if it is COMPLETED itself.
     """
-    tally, warnings = change_task("revive", task_id, get_caller(request), **query.model_dump(exclude_none=True))
+    tally, warnings = change_task("revive", task_id, request.auth, **query.model_dump(exclude_none=True))
     if task_id not in tally.outcomes:
         raise Problem("wrong-status", "Only DEAD or CANCELED tasks can be retried.")
     return schemas.Retried(id=task_id, answer="retried", warnings=warnings)

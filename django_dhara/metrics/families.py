@@ -63,19 +63,12 @@ class ProcessFamilies(Collector):
         text = "Events published by this process, labeled by whether the topic has subscribers."
         yield counts_to_metric("dhara_events_published", text, counters.PUBLISHED)
 
-    def describe(self) -> Iterable[Metric]:
-        return ()
-
 
 class WorkerFamilies(Collector):
     """The metrics of a worker process."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-
-    def describe(self) -> Iterable[Metric]:
-        """Return no descriptions. Without this method, the registry would call `collect()` to find the metric names."""
-        return ()
 
     def collect(self) -> Iterator[Metric]:
         state, worker_filter = self._worker.get_state(), self._worker.wanted
@@ -119,20 +112,17 @@ class WorkerFamilies(Collector):
         text = "Tasks in this worker, by state: running, waiting to start, or ended but not yet saved."
         yield gauge("dhara_worker_inflight", text, ("state",), inflight)
         text = "Threads that are still running a timed-out task."
-        yield gauge("dhara_worker_abandoned_threads", text, (), {(): load.abandoned})
+        yield GaugeMetricFamily("dhara_worker_abandoned_threads", text, load.abandoned)
         text = "Signals and log records that are waiting to be delivered."
-        yield gauge("dhara_worker_waiting_signals", text, (), {(): load.receivers})
-        yield gauge("dhara_worker_draining", "1 if the worker is draining, otherwise 0.", (), {(): state.is_draining})
+        yield GaugeMetricFamily("dhara_worker_waiting_signals", text, load.receivers)
+        text = "1 if the worker is draining, otherwise 0."
+        yield GaugeMetricFamily("dhara_worker_draining", text, int(state.is_draining))
         text = "0 while the worker claims nothing because its functions cannot use the database, otherwise 1."
-        yield gauge("dhara_worker_healthy", text, (), {(): state.is_healthy})
+        yield GaugeMetricFamily("dhara_worker_healthy", text, int(state.is_healthy))
         text = "Seconds since the last iteration of the control loop."
-        yield gauge("dhara_worker_silent_seconds", text, (), {(): state.silent_seconds})
-        yield gauge(
-            "dhara_database_up",
-            "1 if the worker is connected to the database, otherwise 0.",
-            (),
-            {(): state.has_database},
-        )
+        yield GaugeMetricFamily("dhara_worker_silent_seconds", text, state.silent_seconds)
+        text = "1 if the worker is connected to the database, otherwise 0."
+        yield GaugeMetricFamily("dhara_database_up", text, int(state.has_database))
 
 
 def enqueueable_functions() -> set[tuple[str, str, str]]:

@@ -60,9 +60,6 @@ class QueueFamilies(Collector):
         self._metrics: list[Metric] = []
         self._expires_at = float("-inf")
 
-    def describe(self) -> Iterable[Metric]:
-        return ()
-
     def collect(self) -> Iterable[Metric]:
         with self._lock:
             if (started_at := self._clock()) >= self._expires_at:

@@ -29,7 +29,7 @@ REQUEST_SECONDS = 10.0
 
 def build_registry(worker: Worker) -> CollectorRegistry:
     """Return a registry with all metrics of this worker process."""
-    registry = CollectorRegistry(auto_describe=False)
+    registry = CollectorRegistry()
     registry.register(ProcessFamilies())
     registry.register(WorkerFamilies(worker))
     ProcessCollector(registry=registry)

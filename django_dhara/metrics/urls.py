@@ -28,7 +28,7 @@ shared.install()
 @cache
 def registry() -> CollectorRegistry:
     """Return the registry with all metrics of the site."""
-    collectors = CollectorRegistry(auto_describe=False)
+    collectors = CollectorRegistry()
     collectors.register(shared.SharedFamilies() if shared.is_enabled() else ProcessFamilies())
     collectors.register(QueueFamilies(checks.get_valid_backends))
     return collectors

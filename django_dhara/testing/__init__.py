@@ -16,10 +16,9 @@ calls in memory. `make_context` lets a test call a function directly, and `simul
 a run. `steps_of` returns the steps of a durable task. Importing this package imports no models.
 """
 
-from __future__ import annotations
+from typing import TYPE_CHECKING
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from django_dhara.lazy import import_on_first_use
 
 if TYPE_CHECKING:
     from django_dhara.testing.asserts import assert_enqueued, assert_not_enqueued, enqueued
@@ -56,22 +55,17 @@ __all__ = [
     "steps_of",
 ]
 
-_NAMES_BY_MODULE = {
-    "asserts": ("assert_enqueued", "assert_not_enqueued", "enqueued"),
-    "backends": ("InlineBackend", "ManualBackend"),
-    "context": ("RecordingContext", "make_context"),
-    "drain": ("arun_all", "run_all", "run_one"),
-    "events": ("assert_not_published", "assert_published", "published"),
-    "limits": ("assert_limited", "assert_throttles"),
-    "schedules": ("assert_scheduled", "fire", "fire_all"),
-    "simulate": ("simulate_cancel", "simulate_shutdown"),
-    "steps": ("steps_of",),
+_NAMES = {
+    "asserts": "assert_enqueued assert_not_enqueued enqueued",
+    "backends": "InlineBackend ManualBackend",
+    "context": "RecordingContext make_context",
+    "drain": "arun_all run_all run_one",
+    "events": "assert_not_published assert_published published",
+    "limits": "assert_limited assert_throttles",
+    "schedules": "assert_scheduled fire fire_all",
+    "simulate": "simulate_cancel simulate_shutdown",
+    "steps": "steps_of",
 }
 
-
-def __getattr__(name: str) -> Any:
-    """Import names lazily, because the pytest plugin loads this package before Django is configured."""
-    for module, names in _NAMES_BY_MODULE.items():
-        if name in names:
-            return getattr(import_module(f"{__name__}.{module}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
+    __getattr__ = import_on_first_use(__name__, _NAMES)

@@ -58,6 +58,7 @@ from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.collected import KeptCall, take_rows
 from django_dhara.testing.erasing import erase_unneeded
 from django_dhara.testing.memory import Entry, Memory, mark_running
+from django_dhara.testing.plan import Plan
 from django_dhara.testing.shield import blocks_of_test_case
 from django_dhara.unique.deduplicate import copy_as_duplicate
 
@@ -528,7 +529,7 @@ def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     caller, function = current_run.get(), entry.claim.function
     if caller and caller.claim.function == function and entry.run_at > timezone.now():
         log_lines.INLINE_LOOP.log_throttled(function, function=function)
-    drain = Drain(backend, backend.memory, horizon=timedelta(0))
+    drain = Drain(backend, backend.memory, Plan())
     for _run in range(MAX_RUNS):
         drain.run(mark_running(entry, drain.worker))
         wait = entry.wait

@@ -16,6 +16,7 @@ from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
 from django_dhara.encoding.calls import restore_call_if_possible, stored_result_of
 from django_dhara.encoding.payload import types_of
+from django_dhara.lifecycle import Claim
 from django_dhara.limits.keys import split_line
 from django_dhara.logs.warn import warn_after_commit
 from django_dhara.run import execution
@@ -37,10 +38,9 @@ from django_dhara.states import (
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry.task_warnings import TaskWarning, with_warning
 from django_dhara.testing.memory_steps import StepTable, StoredStep
-from django_dhara.testing.plan import NEVER
+from django_dhara.testing.plan import NEVER, Plan
 
 if TYPE_CHECKING:
-    from django_dhara.lifecycle import Claim
     from django_dhara.results import TaskResult
     from django_dhara.run.state import Run
     from django_dhara.tasks import Task
@@ -155,32 +155,16 @@ class Memory:
 
     Args:
         entries: a list that several objects may share.
-        queues: include only these queues; None for all.
+        plan: selects the queues, and the tasks that are parked.
         throttled_until: for each throttled limit key, the time until which its tasks are not claimed.
-        leave_waiting: park the tasks that are in a wait.
     """
 
     def __init__(
-        self,
-        entries: list[Entry],
-        queues: tuple[str, ...] | None = None,
-        throttled_until: Mapping[str, datetime] | None = None,
-        *,
-        leave_waiting: bool = False,
+        self, entries: list[Entry], plan: Plan | None = None, throttled_until: Mapping[str, datetime] | None = None
     ) -> None:
-        self.entries, self._queues = entries, queues
+        self.entries, self._plan = entries, plan or Plan()
         self._throttled_until = {} if throttled_until is None else throttled_until
-        self._leave_waiting = leave_waiting
         self._set_aside: set[UUID] = set()
-
-    def on_queues(
-        self,
-        queues: tuple[str, ...] | None,
-        throttled_until: Mapping[str, datetime] | None = None,
-        *,
-        leave_waiting: bool = False,
-    ) -> Memory:
-        return Memory(self.entries, queues, throttled_until, leave_waiting=leave_waiting)
 
     def find(self, id_: object) -> Entry:
         for entry in self.entries:
@@ -193,7 +177,7 @@ class Memory:
         matches = (entry for entry in self.entries if (entry.claim.function, entry.claim.idempotency_key) == lookup)
         return next(matches, None)
 
-    def twin(self, key: bytes | None, unique: Unique, scope: Scope | None = None) -> Entry | None:
+    def twin(self, key: bytes | None, unique: Unique, scope: Scope | None) -> Entry | None:
         """Return the existing task that a new call with this unique key would be a duplicate of, or None."""
         for entry in self.entries:
             has_released_key = entry.claim.lease and unique.until == "started"
@@ -304,7 +288,7 @@ class Memory:
         """Return whether the task is queued and not parked; see `plan.NEVER`."""
         waits = entry.steps.open_waits()
         is_endless = any(step.deadline is None for step in waits) and entry.run_at > timezone.now() + NEVER
-        return entry.state in QUEUED and not is_endless and not (waits and self._leave_waiting)
+        return entry.state in QUEUED and not is_endless and not (waits and self._plan.leave_waiting)
 
     def open_waits(self, kind: StepKind) -> list[tuple[UUID, str, bool]]:
         entries = [entry for entry in self.entries if entry.state in QUEUED and self._is_selected(entry)]
@@ -329,7 +313,7 @@ class Memory:
                 yield entry
 
     def _is_selected(self, entry: Entry) -> bool:
-        return self._queues is None or entry.claim.queue in self._queues
+        return self._plan.queues is None or entry.claim.queue in self._plan.queues
 
     def _is_throttled(self, entry: Entry) -> bool:
         now = timezone.now()

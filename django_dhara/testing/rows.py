@@ -34,7 +34,7 @@ from django_dhara.run.state import Run
 from django_dhara.states import QUEUED, Outcome, State, StepKind, StepState
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.testing.collected import insert_tasks
-from django_dhara.testing.plan import NEVER
+from django_dhara.testing.plan import NEVER, Plan
 from django_dhara.testing.statements import Statements
 
 #: Tasks claimed in a test get a long lease, because nothing renews it.
@@ -62,24 +62,16 @@ class DatabaseStore:
     """Claims and updates a backend's tasks in the database, optionally only in some of its queues.
 
     Args:
-        queues: include only these queues; None for all.
-        leave_waiting, throttles: whether tasks in any wait are parked, and whether throttled tasks have to wait.
+        throttles: whether throttled tasks have to wait.
     """
 
-    def __init__(
-        self,
-        backend: DharaBackend,
-        queues: tuple[str, ...] | None,
-        *,
-        leave_waiting: bool = False,
-        throttles: bool = False,
-    ) -> None:
-        self._backend, self._queues = backend, queues
+    def __init__(self, backend: DharaBackend, plan: Plan, *, throttles: bool) -> None:
+        self._backend, self._plan, self._queues = backend, plan, plan.queues
         self._database = backend.settings.database
         self._execute = Statements(self._database)
-        self._selection = QueueSelection(backend.alias, queues or ())
+        self._selection = QueueSelection(backend.alias, plan.queues or ())
         self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
-        self._claimer.respects_throttles, self._leave_waiting = throttles, leave_waiting
+        self._claimer.respects_throttles = throttles
         self._set_aside: set[UUID] = set()
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
@@ -91,8 +83,8 @@ class DatabaseStore:
             return self._claim_next(worker, unknown)
         return claim
 
-    def take_collected(self, ahead: timedelta) -> bool:
-        tasks = insert_tasks(self._backend, self._queues, ahead)
+    def take_collected(self) -> bool:
+        tasks = insert_tasks(self._backend, self._queues, self._plan.collects_ahead)
         for call in scheduled_task_signals(type(self._backend), self._database, tasks) if tasks else ():
             call()
         return bool(tasks)
@@ -217,7 +209,7 @@ class DatabaseStore:
     def _timed_tasks(self) -> TaskQuerySet:
         """Return the queued tasks that are not parked; see `plan.NEVER`."""
         own_waits = Step.objects.filter(_IS_OPEN_WAIT, task_id=OuterRef("id"))
-        if self._leave_waiting:
+        if self._plan.leave_waiting:
             return self._queued_tasks().exclude(Exists(own_waits))
         return self._queued_tasks().exclude(Exists(own_waits.filter(deadline=None)), run_at__gt=Now() + NEVER)
 

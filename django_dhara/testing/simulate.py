@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from django_dhara.checkpoints import lease_lost_error
 from django_dhara.run.context import Context
 from django_dhara.run.state import Run
 from django_dhara.run.stops import Stop
@@ -27,6 +28,35 @@ class SimulatedRun(Run):
     @property
     def age(self) -> float:
         return super(SimulatedRun, self).age + self.skipped_seconds  # bare super() fails in a dataclass with slots
+
+
+class BufferedReporter:
+    """Buffers a run's progress and checkpoints until the run ends.
+
+    They cannot be written immediately, because the function may report them from any thread.
+    """
+
+    def __init__(self) -> None:
+        self.progress_text: str | None = None
+        self.has_checkpoint = False
+
+    def start(self, run: Run) -> bool:
+        return True
+
+    def progress(self, run: Run, text: str) -> None:
+        if not run.lost:
+            self.progress_text = text
+
+    def log(self, run: Run, line: object) -> None:
+        """Do nothing. Tests read log records with `caplog` or `assertLogs()`."""
+
+    def warn(self, run: Run, warning: object) -> None:
+        """Do nothing. The warning is in `run.warnings`."""
+
+    def checkpoint(self, run: Run, text: str) -> None:
+        if run.lost:
+            raise lease_lost_error(run)
+        self.has_checkpoint = True
 
 
 #: The runs in progress. There can be several, because runs can be nested with `InlineBackend`. A context variable would

@@ -81,9 +81,9 @@ def is_timeout(answer: object) -> bool:
 class SimulatedSteps(Steps):
     """The steps of a run in a test."""
 
-    def __init__(self, run: Run, store: StepStore, *, interrupts: bool = False, limits_replays: bool = False) -> None:
-        super().__init__(run, store, interrupts=interrupts)
-        self._limits_replays = limits_replays
+    def __init__(self, run: Run, store: StepStore, *, replay: bool | None = False) -> None:
+        super().__init__(run, store, interrupts=replay is not False)
+        self._limits_replays = replay is None
         #: The names of all steps that the function has asked for, in order.
         self.requested: dict[str, None] = {}
         #: Called after each change to a step has been committed.
