@@ -92,21 +92,17 @@ def _waits_for(row: models.Task, alias: str, caller: Caller) -> str | None:
     return text and humanize.strip_isolates(text)
 
 
-def with_text_columns(rows: models.TaskQuerySet) -> Any:
-    """Prepare a queryset for `serialize_task`, by reading its large columns as text."""
-    texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
-    options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
-    return rows.defer(*LARGE_COLUMNS).annotate(**texts, options_text=options, layout=LAYOUT)
-
-
 def fetch_task_row(alias: str, id_: Any, *, warnings: bool = True) -> Any:
     """Fetch a row for `serialize_task`, or None if it does not exist. Its `warnings` may wait for a lock."""
-    rows = with_text_columns(models.Task.objects.using(alias).filter(id=id_))
+    texts = {f"{name}_text": displayed_text(name) for name in _TEXT_COLUMNS}
+    options = Cast(KeyTransform(OPTIONS_KEY, "metadata"), TextField())
+    rows: Any = models.Task.objects.using(alias).filter(id=id_).defer(*LARGE_COLUMNS)
+    rows = rows.annotate(**texts, options_text=options, layout=LAYOUT)
     return (with_warnings(rows) if warnings else rows).first()
 
 
 def serialize_task(row: Any, alias: str, caller: Caller) -> schemas.Task:
-    """Serialize a task row. The row must have been loaded from the database `alias` using `with_text_columns`."""
+    """Serialize a row that `fetch_task_row()` has loaded from the database `alias`."""
     options = parse_json_column(row.options_text)
     task_retention = stored_options.retention({OPTIONS_KEY: options})
     secrets = find_secrets(registry.find(row.function), row.payload_text, row.layout)
