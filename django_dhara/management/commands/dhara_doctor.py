@@ -27,7 +27,6 @@ class Command(flags.Command):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--backend", "DHARA_BACKEND", "Examine only this alias in TASKS. Default: all.",
             default="", metavar="ALIAS",
@@ -62,9 +61,9 @@ class Command(flags.Command):
         for finding in findings:
             self.stdout.write(self._heading(finding))
             first_line, *other_lines = finding.do.splitlines() or [""]
-            what, *items = finding.what.split("\n- ")
+            headline, *items = finding.headline.split("\n- ")
             for label, text in (
-                ("", f"{finding.title}: {what}"),
+                ("", headline),
                 *(("- ", item) for item in items),
                 ("Why: ", finding.why),
                 ("Do:  ", first_line),
