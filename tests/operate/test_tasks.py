@@ -13,9 +13,8 @@ from django.db import OperationalError, transaction
 
 import django_dhara
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
-from django_dhara.flows import follow_up
 from django_dhara.models import Queue
-from django_dhara.operate import tasks
+from django_dhara.operate import after_commit, tasks
 from django_dhara.signals import task_canceled, task_committed
 from django_dhara.states import State
 from example_project.localdb.place import PROJECT
@@ -228,7 +227,7 @@ def test_a_cancellation_succeeds_if_the_database_fails_after_its_commit(commits,
         raise OperationalError("the connection is lost")
 
     for name in ("announce_canceled", "follow_up"):
-        monkeypatch.setattr(follow_up, name, fail)
+        monkeypatch.setattr(after_commit, name, fail)
     row = a_task()
     assert django_dhara.cancel(row.id) == "canceled"
     assert fresh(row).state == State.CANCELED
