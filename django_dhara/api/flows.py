@@ -13,8 +13,7 @@ from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
-from django_dhara.flows.operations import revivable_in_flow
-from django_dhara.tasks.backends import dhara_backends
+from django_dhara.operate.flows import revivable_in_flow
 from django_dhara.telemetry import log_lines
 
 _TAG = "flows"
@@ -74,7 +73,7 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
     """
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
-    backend = next((backend.alias for backend in dhara_backends() if backend.settings.database == alias), None)
+    backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
     with scope.time_limited_transaction(alias, jit="off"):

@@ -18,6 +18,11 @@ from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import dhara_backends
 
 
+def backends() -> list[DharaBackend]:
+    """Return the Dhara backends, in the order of the TASKS setting."""
+    return [backend for backend in dhara_backends() if isinstance(backend, DharaBackend)]
+
+
 def backend(alias: str | None) -> DharaBackend:
     """Return the backend with this alias, or the first Dhara backend if `alias` is None.
 
@@ -27,7 +32,7 @@ def backend(alias: str | None) -> DharaBackend:
     if shards.is_sharded(name := "default" if alias is None else alias):
         detail = f"TASKS[{name!r}] is sharded. Set `backend` to one of {', '.join(shards.expand(name))}."
         raise Problem("invalid", detail, field="backend")
-    matches = [candidate for candidate in dhara_backends() if alias in (None, candidate.alias)]
+    matches = [candidate for candidate in backends() if alias in (None, candidate.alias)]
     if not matches:
         raise Problem("invalid", f"TASKS has no Dhara backend {plain(alias)!r}.", field="backend")
     return matches[0]

@@ -23,7 +23,6 @@ from django_dhara.operate.tasks import Verb
 from django_dhara.states import StepKind
 from django_dhara.steps import messages, waiting
 from django_dhara.tasks import shards
-from django_dhara.tasks.backends import dhara_backends
 from django_dhara.tasks.calls import find_in_backend
 from django_dhara.telemetry import log_lines
 
@@ -174,5 +173,5 @@ def _send(
 
 def _backend_of(row: models.Task, alias: str) -> DharaBackend:
     """Return the task's backend or, if it belongs to another project, any backend in the same database."""
-    candidates = [backend for backend in dhara_backends() if backend.settings.database == alias]
+    candidates = [backend for backend in scope.backends() if backend.settings.database == alias]
     return next((backend for backend in candidates if backend.alias == row.backend), candidates[0])
