@@ -21,7 +21,7 @@ from django_dhara.models import Task
 from django_dhara.run.connections import isolation
 from django_dhara.stats import survey
 from django_dhara.tasks import registry
-from django_dhara.telemetry import log_lines, log_receivers
+from django_dhara.telemetry import log_events, log_receivers
 
 pytest.register_assert_rewrite("tests.support", "tests.agreement.cases")
 pytest_plugins = ["tests.support.diagnosis", "tests.support.skips", "tests.support.tiers"]
@@ -89,8 +89,7 @@ def _tasks_are_known():
 @pytest.fixture(autouse=True)
 def _nothing_is_remembered(monkeypatch):
     """Reset the log throttles and the caches, so that one test cannot affect the next."""
-    throttle = log_lines.LogThrottle
-    monkeypatch.setattr(log_lines, "_throttle", throttle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS))
+    monkeypatch.setattr(log_events, "_throttle", log_events.LogThrottle())
     monkeypatch.setattr(log_receivers, "_logs_every_failure", False)
     monkeypatch.setattr(survey, "MIN_DEAD_ROWS", 10**12)  # an earlier test's dead rows would add queries
     caches = notify._last_sent_at, rate_tokens._declared_at, failover.primaries, failover._ranks

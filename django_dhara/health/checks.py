@@ -18,7 +18,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database.environment import find_mismatch
 from django_dhara.database.sql import Execute
 from django_dhara.stats import current, rules
-from django_dhara.telemetry.log_lines import one_line
+from django_dhara.telemetry.log_events import one_line
 
 
 class CheckResult(NamedTuple):

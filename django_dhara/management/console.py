@@ -14,7 +14,7 @@ from django.conf import settings
 from django_dhara.formatters import FORMATTERS, JSONFormatter, LineFormatter
 from django_dhara.logs.capture import QUEUE_LOGGERS
 from django_dhara.signals import is_failure_expected
-from django_dhara.telemetry import log_lines, log_receivers
+from django_dhara.telemetry import log_events, log_lines, log_receivers
 
 #: The environment variable for `--log-format`. Child processes read it, too.
 LOG_FORMAT_ENV_VAR = "DHARA_LOG_FORMAT"
@@ -140,7 +140,7 @@ def _is_requeued(fields: dict[str, Any]) -> bool:
     return fields.get("dhara_state") in ("PENDING", "HELD") and fields.get("dhara_outcome") not in ("fail", "time out")
 
 
-def report(event: log_lines.Event, stream: Any, *, exc_info: Any = None, **fields: Any) -> None:
+def report(event: log_events.Event, stream: Any, *, exc_info: Any = None, **fields: Any) -> None:
     """Log an event that the user must see.
 
     If the logging configuration would not print the event to the terminal, write it directly to `stream`.
@@ -155,7 +155,7 @@ def report(event: log_lines.Event, stream: Any, *, exc_info: Any = None, **field
     stream.flush()
 
 
-def _reaches_terminal(event: log_lines.Event) -> bool:
+def _reaches_terminal(event: log_events.Event) -> bool:
     logger = event.logger if event.is_enabled else None
     while logger is not None:
         if any(

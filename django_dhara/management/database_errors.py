@@ -12,7 +12,7 @@ from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, Error, InterfaceError, OperationalError, connections
 
 from django_dhara.database.setup_errors import is_not_migrated
-from django_dhara.telemetry.log_lines import one_line
+from django_dhara.telemetry.log_events import one_line
 
 #: SQLSTATE for missing privileges.
 NOT_ALLOWED = "42501"

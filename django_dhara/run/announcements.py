@@ -41,7 +41,7 @@ from django_dhara.signals import call_while_handling, calls_user_code, has_activ
 from django_dhara.states import EXPECTED, QUEUED, Discarded, Failed, Outcome, Snoozed, State, TimedOut
 from django_dhara.steps.running.steps import FOREVER
 from django_dhara.tasks.backends import Backend
-from django_dhara.telemetry import counters, log_lines, log_receivers, tracing
+from django_dhara.telemetry import counters, log_events, log_lines, log_receivers, tracing
 from django_dhara.telemetry.floods import Failure, Floods, log_report, send_report
 
 Call = Callable[[], Any]
@@ -174,7 +174,7 @@ def _call_with_log_fields(call: Call, run: Run, outcome: Outcome, state: State) 
         signals.current_log_fields.reset(token)
 
 
-def _count_and_call(floods: Floods | None, event: log_lines.Event, send: Call) -> None:
+def _count_and_call(floods: Floods | None, event: log_events.Event, send: Call) -> None:
     """Send the signals for the failure that the current log fields describe, and mark it if it is part of a flood."""
     fields = signals.current_log_fields.get()
     if floods and not (event is log_lines.TASKS_DEAD and signals.is_failure_expected()):

@@ -19,7 +19,7 @@ from django.utils.log import AdminEmailHandler
 
 from django_dhara import signals
 from django_dhara.compat import BaseTaskBackend
-from django_dhara.telemetry.log_lines import Event
+from django_dhara.telemetry.log_events import Event
 
 #: How many failures with one error are reported at once. While a worker has more than `MANY_ERRORS` different ones,
 #: only the first of each is, because Sentry's client drops events if 100 are waiting.

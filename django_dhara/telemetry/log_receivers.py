@@ -21,7 +21,7 @@ from django.dispatch import Signal, receiver
 from django_dhara import signals
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import floods, log_lines
-from django_dhara.telemetry.log_lines import Event
+from django_dhara.telemetry.log_events import Event, attribute_name, to_log_value
 from django_dhara.telemetry.optimizations import is_usable
 
 _logs_every_failure = False
@@ -91,31 +91,27 @@ _EVENTS = {
 }
 
 
-class EventFieldsFilter(logging.Filter):
-    """Adds an event name and fields to the records of Django's own receivers, for tasks of any backend."""
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        event = _EVENTS.get(record.funcName)
-        if event is not None and isinstance(record.args, tuple) and len(record.args) == 3:
-            self._add_fields(record, log_lines.TASK_DEAD if record.levelno >= logging.ERROR else event, record.args)
-        return not (record.levelno >= logging.ERROR and (signals.is_failure_expected() or _is_left_out()))
-
-    def _add_fields(self, record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
-        fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
-        record.dhara_event = event.name
-        for name, value in fields.items():
-            setattr(record, log_lines.attribute_name(name), log_lines.to_log_value(value))
-        if record.exc_info == (None, None, None):  # the worker was lost; this would be printed as "NoneType: None"
-            record.exc_info = None
+def _filter_record(record: logging.LogRecord) -> bool:
+    """Add an event name and fields to the records of Django's own receivers, for tasks of any backend."""
+    event = _EVENTS.get(record.funcName)
+    if event is not None and isinstance(record.args, tuple) and len(record.args) == 3:
+        _add_fields(record, log_lines.TASK_DEAD if record.levelno >= logging.ERROR else event, record.args)
+    return not (record.levelno >= logging.ERROR and (signals.is_failure_expected() or _is_left_out()))
 
 
-_event_fields_filter = EventFieldsFilter()
+def _add_fields(record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
+    fields = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
+    record.dhara_event = event.name
+    for name, value in fields.items():
+        setattr(record, attribute_name(name), to_log_value(value))
+    if record.exc_info == (None, None, None):  # the worker was lost; this would be printed as "NoneType: None"
+        record.exc_info = None
 
 
 def install() -> None:
     """Add the filter to the loggers of `django.tasks` and the django-tasks backport. Repeated calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
-        logging.getLogger(name).addFilter(_event_fields_filter)
+        logging.getLogger(name).addFilter(_filter_record)
     signals.can_read_receivers = is_usable("skipped signals", _probe_receivers)
 
 

@@ -25,7 +25,7 @@ from django_dhara.logs import capture
 from django_dhara.models import Attempt, BulkChange, Task
 from django_dhara.run import execution
 from django_dhara.search.conditions import conditions
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_events, log_lines
 from django_dhara.testing import run_all
 from tests.app.models import Parcel
 from tests.app.with_secrets import fail, leak, leak_async, log_in, rehearse
@@ -216,7 +216,7 @@ def test_a_reported_exception_is_a_masked_copy_of_the_same_class(make):
 
 @pytest.mark.quick
 def test_every_log_event_is_masked_during_a_run(caplog):
-    events = [each for each in vars(log_lines).values() if isinstance(each, log_lines.Event)]
+    events = [each for each in vars(log_lines).values() if isinstance(each, log_events.Event)]
     capture.install()
     token = current_run.set(a_run(payload=json.dumps({"args": [], "kwargs": {"password": SECRET}})))
     with caplog.at_level(logging.DEBUG):

@@ -19,8 +19,9 @@ from django_dhara.compat import TaskResultStatus, task_finished
 from django_dhara.enqueue.general import current_task
 from django_dhara.formatters import JSONFormatter, LineFormatter
 from django_dhara.states import Error
-from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_lines import EVENTS, LogThrottle
+from django_dhara.telemetry import log_events, log_lines
+from django_dhara.telemetry.log_events import LogThrottle
+from django_dhara.telemetry.log_lines import EVENTS
 from django_dhara.testing import run_all
 from tests.app import tasks
 from tests.support.processes import DJANGOS_LOGGER
@@ -35,6 +36,12 @@ class Clock:
 
     def __call__(self):
         return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    monkeypatch.setattr(log_events, "monotonic", clock := Clock())
+    return clock
 
 
 def fail(function="shop.tasks.mail", **error):
@@ -78,7 +85,7 @@ def test_names_of_events_are_unique_and_of_one_form():
 def test_all_logging_goes_through_the_catalog():
     """The `testing` package is exempt, because its log lines are meant for a project's own tests."""
     package = Path(django_dhara.__file__).parent
-    sources = [path for path in package.rglob("*.py") if path.name != "log_lines.py" and "testing" not in path.parts]
+    sources = [path for path in package.rglob("*.py") if path.name != "log_events.py" and "testing" not in path.parts]
     call = re.compile(r"\blog(ger|ging)?\.(debug|info|warning|error|exception|critical|log)\(")
     assert [path.name for path in sources if call.search(path.read_text(encoding="utf-8"))] == []
 
@@ -264,9 +271,8 @@ def test_lines_of_other_backends_are_left_as_they_are(caplog):
     assert [bool(record.exc_info) for record in caplog.records] == [True, True]
 
 
-def test_repeated_messages_are_logged_at_growing_intervals():
-    clock = Clock()
-    repeats = LogThrottle(10, 600, clock)
+def test_repeated_messages_are_logged_at_growing_intervals(clock):
+    repeats = LogThrottle()
     told = {}
     for second in range(3600):
         clock.now = 1000.0 + second
@@ -287,25 +293,22 @@ def test_repeated_messages_are_logged_at_growing_intervals():
     }
 
 
-def test_throttling_resets_after_a_quiet_period():
-    clock = Clock()
-    repeats = LogThrottle(10, 600, clock)
+def test_throttling_resets_after_a_quiet_period(clock):
+    repeats = LogThrottle()
     assert (repeats.due("a"), repeats.due("a"), repeats.due("b")) == (0, None, 0)
     clock.now += 21
     assert repeats.due("a") == 0
 
 
 def test_the_throttle_remembers_a_bounded_number_of_reasons():
-    repeats = LogThrottle(10, 600)
-    for number in range(3 * log_lines.MAX_THROTTLED_MESSAGES):
+    repeats = LogThrottle()
+    for number in range(3 * log_events.MAX_THROTTLED_MESSAGES):
         repeats.due(number)
-    assert len(repeats._states) == log_lines.MAX_THROTTLED_MESSAGES
+    assert len(repeats._states) == log_events.MAX_THROTTLED_MESSAGES
     assert repeats.due(0) == 0
 
 
-def test_an_outage_is_logged_with_a_count_of_suppressed_messages(caplog, monkeypatch):
-    clock = Clock()
-    monkeypatch.setattr(log_lines, "_throttle", LogThrottle(10, 600, clock))
+def test_an_outage_is_logged_with_a_count_of_suppressed_messages(caplog, clock):
     for _ in range(30):
         log_lines.DATABASE_LOST.log_throttled("", worker="w", reason=OSError("no\nroute"))
         clock.now += 1

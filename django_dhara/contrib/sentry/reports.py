@@ -15,7 +15,7 @@ from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments, own_queue
 from django_dhara.encoding.typed import to_plain
 from django_dhara.tasks.sensitive import hide_secrets
-from django_dhara.telemetry import floods, log_lines, tracing
+from django_dhara.telemetry import floods, log_events, log_lines, tracing
 
 
 def is_reported_already(record: object) -> bool:
@@ -51,12 +51,12 @@ def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwar
 
 
 @receiver(floods.reported)
-def report_count(sender: None, *, event: log_lines.Event, fields: dict[str, Any], **kwargs: Any) -> None:
+def report_count(sender: None, *, event: log_events.Event, fields: dict[str, Any], **kwargs: Any) -> None:
     """Report a number of failures. The count of a flood joins the issue of its first failures."""
     is_attempts = event is log_lines.RUNS_FAILED
     if is_attempts and not project.read_with_fallbacks().sentry_attempts:
         return
-    values = {name: log_lines.to_log_value(value) for name, value in fields.items()}
+    values = {name: log_events.to_log_value(value) for name, value in fields.items()}
     with use_isolation_scope(_scope_without_breadcrumbs()), own_queue.new_scope() as scope:
         scope.set_context("dhara", values)
         scope.add_event_processor(arguments.without_arguments)

@@ -37,7 +37,7 @@ from django_dhara.run.processes import interpreters
 from django_dhara.run.processes.child_starter import ChildStarter
 from django_dhara.tasks import registry, shards
 from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_lines import Event
+from django_dhara.telemetry.log_events import Event
 from django_dhara.worker import Worker
 from django_dhara.worker.control import status_pipe
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from django_dhara.run.host import background
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_events, log_lines
 
 #: A write waits this long for the reader. After that, output is discarded until the reader continues.
 STALL_SECONDS = 5.0
@@ -129,7 +129,7 @@ class _Output:
             if count:
                 self._log(log_lines.OUTPUT_DROPPED, count=count)
 
-    def _log(self, event: log_lines.Event, **fields: Any) -> None:
+    def _log(self, event: log_events.Event, **fields: Any) -> None:
         background.start(partial(event.log, stream=self.name, **fields))
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from django_dhara.run.host import stacks
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_events, log_lines
 
 #: How long an exiting worker waits for its last log records to be written.
 LAST_RECORD_SECONDS = 0.1
@@ -58,7 +58,7 @@ _EVENTS_ABOUT_LOSSES = {
 }
 
 
-def log_before_exit(event: log_lines.Event, **fields: Any) -> None:
+def log_before_exit(event: log_events.Event, **fields: Any) -> None:
     """Log an event without waiting for a handler. If one of them is slow, write the event to stderr too."""
     if not call_briefly(partial(event.log, **fields)):
         record = logging.LogRecord(event.logger.name, event.level, "", 0, event.text % fields, (), None)

@@ -15,7 +15,7 @@ from django_dhara.progress import reports
 from django_dhara.run import interrupts
 from django_dhara.run.connections import isolation
 from django_dhara.run.threads.async_executor import AsyncExecutor
-from django_dhara.telemetry import log_lines
+from django_dhara.telemetry import log_events
 from django_dhara.worker.claim.suspects import Suspects
 from django_dhara.worker.control import waker
 from django_dhara.worker.lease.lease_backup import LeaseBackup
@@ -31,7 +31,7 @@ UNCONTROLLED = ("monotonic_ns", "perf_counter", "perf_counter_ns", "process_time
 def take_over(patch, scheduler):
     """Put the package under the control of the scheduler, until `patch` is undone."""
     _replace_imports(patch, _build_replacements(scheduler))
-    _replace_remembered_times(patch, scheduler)
+    _replace_remembered_times(patch)
     _replace_operating_system(patch, scheduler)
     _replace_other_sleeps(patch, scheduler)
 
@@ -80,7 +80,7 @@ def _replace_imports(patch, replacements):
     patch.setattr(loader_class, "exec_module", import_and_replace)
 
 
-def _replace_remembered_times(patch, scheduler):
+def _replace_remembered_times(patch):
     """These variables outlive a worker. Real and virtual times must not meet in them."""
     for module, name, empty in (
         (interrupts, "_alarms", {}),
@@ -93,8 +93,7 @@ def _replace_remembered_times(patch, scheduler):
         (token_waiter, "_spare_tokens", []),
     ):
         patch.setattr(module, name, empty)
-    throttle = log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS, scheduler.monotonic)
-    patch.setattr(log_lines, "_throttle", throttle)
+    patch.setattr(log_events, "_throttle", log_events.LogThrottle())
 
 
 def _replace_operating_system(patch, scheduler):
