@@ -15,6 +15,7 @@ from django_dhara.database import probe, turns
 from django_dhara.database.sql import Execute
 from django_dhara.run.connections import isolation
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.service import Service
 
 #: How often a worker requests the heartbeat URL, and how long it waits before the first time. A worker that crashes
 #: right after each start must not count as alive.
@@ -31,10 +32,8 @@ CHECK_WAIT_SECONDS = 2.0
 LIMIT_PAUSE_SECONDS, LIMIT_TURNS = 0.5, 3
 
 
-class _ThreadedService:
+class _ThreadedService(Service):
     """A service that runs each of its jobs on a thread, and skips a job whose previous thread is still running."""
-
-    is_waiting = False
 
     def __init__(self) -> None:
         #: Returns how long a process that is about to exit can wait at most.
@@ -43,9 +42,6 @@ class _ThreadedService:
         self.free_connection: Callable[[], None] = lambda: None
         self._threads: dict[str, Thread] = {}
         self._started_at: dict[str, float] = {}
-
-    def on_shortage(self) -> None:
-        """Do nothing."""
 
     def finish(self, execute: Execute) -> None:
         deadline = monotonic() + min(FINISH_SECONDS, self.seconds_left())

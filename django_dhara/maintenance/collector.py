@@ -11,6 +11,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.durations import jitter
 from django_dhara.run.announcements import announce_new_tasks
 from django_dhara.tasks import registry
+from django_dhara.worker.service import Service
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -22,7 +23,7 @@ POLL_SECONDS = 0.5
 PAUSE_RATIO = 5
 
 
-class Collector:
+class Collector(Service):
     """Polls for groups that are full or due. It runs no statement in a project that collects nothing.
 
     Args:
@@ -37,8 +38,6 @@ class Collector:
         has_seen_calls: Callable[[], bool],
         run_on_signal_thread: Callable[..., None],
     ) -> None:
-        self.due_at = 0.0
-        self.is_waiting = False
         self._backend, self._options = backend, options
         self._has_seen_calls, self._run_on_signal_thread = has_seen_calls, run_on_signal_thread
 
@@ -54,9 +53,3 @@ class Collector:
         self.due_at = 0.0 if self.is_waiting else monotonic() + pause
         if tasks:
             self._run_on_signal_thread(*announce_new_tasks(execute, self._backend, self._options, tasks))
-
-    def on_shortage(self) -> None:
-        """Do nothing. The tasks are created late, once the server has recovered."""
-
-    def finish(self, execute: Execute) -> None:
-        """Do nothing. The calls wait for another worker."""

@@ -10,6 +10,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.health import memory
 from django_dhara.health.memory_limits import MEGABYTE
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.service import Service
 
 if TYPE_CHECKING:
     from django_dhara.worker.loop import Worker
@@ -18,14 +19,11 @@ if TYPE_CHECKING:
 CHECK_SECONDS, MAX_CHECK_SECONDS, PAUSE_RATIO = 0.5, 5.0, 20
 
 
-class MemoryLimit:
+class MemoryLimit(Service):
     """A service that drains a worker when it and its children use too much memory, so that a new worker replaces it."""
-
-    is_waiting = False
 
     def __init__(self, worker: Worker) -> None:
         self._worker, self._limit = worker, worker.options.max_memory_mb
-        self.due_at = 0.0
 
     def tick(self, execute: Execute) -> None:
         worker, began = self._worker, monotonic()
@@ -46,9 +44,3 @@ class MemoryLimit:
                 "Raise that limit, or start fewer processes"
             )
         self.due_at = inf
-
-    def on_shortage(self) -> None:
-        """Do nothing. The shortage is the server's."""
-
-    def finish(self, execute: Execute) -> None:
-        """Do nothing."""

@@ -12,14 +12,14 @@ from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, can_use_table
 from django_dhara.durations import jitter
 from django_dhara.maintenance.retention import Scan, ScanPlanner
-from django_dhara.pruning import old_tasks
 from django_dhara.pruning.cleanup import LOGS, STEPS, Orphans
 from django_dhara.pruning.remove import RemovalResult
 from django_dhara.states import State
 from django_dhara.unique import keys as unique_keys
+from django_dhara.worker.service import Service
 
 
-class Pruner:
+class Pruner(Service):
     """Deletes old finished tasks, bulk changes and worker records, and rolls up statistics.
 
     The work is done in batches that take only milliseconds each.
@@ -29,8 +29,6 @@ class Pruner:
     BATCH = 1000
     #: The maximum time that an exiting process spends on the pruning jobs that it has never completed.
     FINISH_SECONDS = 1.0
-    #: Always False, because a `--burst` worker does not wait for pruning. The next process deletes any remaining rows.
-    is_waiting = False
 
     def __init__(self, alias: str, backend: str, options: Options) -> None:
         self.due_at = monotonic() + options.prune_seconds
@@ -49,9 +47,6 @@ class Pruner:
             self.due_at = monotonic() + self._pause
         else:
             self.due_at = monotonic() + 0.05
-
-    def on_shortage(self) -> None:
-        """Do nothing. Pruning continues when the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
         """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
@@ -149,71 +144,45 @@ def summarize(execute: Execute) -> int:
     return Pruner.BATCH if stats.aggregates.summarize_period(execute) else 0
 
 
-def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:
-    """Delete one batch of tasks and return the count."""
-    return old_tasks.prune(
-        execute,
-        alias,
-        backend,
-        state,
-        older_than=seconds,
-        keyed_older_than=options.retain_keyed_seconds,
-        limit=Pruner.BATCH,
-    )
-
-
-#: How many days to keep two kinds of rows: per-minute statistics that were not rolled up (they are displayed for at
-#: most a week), and commands that have a response.
-STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
-#: How many days to keep commands that have no response, and the rows of stopped or lost workers. A lost worker that
+_DAY = 86_400
+#: How long to keep two kinds of rows: per-minute statistics that were not rolled up (they are displayed for at most a
+#: week), and commands that have a response.
+STATISTICS_SECONDS, COMMAND_SECONDS = 8 * _DAY, 7 * _DAY
+#: How long to keep commands that have no response, and the rows of stopped or lost workers. A lost worker that
 #: reconnects later recreates its row. Its old commands are deleted so that it does not execute a drain command that is
 #: days old.
-STALE_RECORD_DAYS = 1
+STALE_SECONDS = _DAY
+_COMMAND_KEPT_UNTIL = f"""created_at + make_interval(
+    secs => CASE WHEN answered_at IS NULL THEN {STALE_SECONDS} ELSE {COMMAND_SECONDS} END)"""
 
-_PRUNE_RECORDS = f"""/* dhara:prune_records */
-WITH minute AS (
-    DELETE FROM dhara_minute WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_minute WHERE minute < statement_timestamp() - interval '{STATISTICS_DAYS} days'
-        ORDER BY minute LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-    RETURNING 1
-),
-worker AS (
-    DELETE FROM dhara_worker WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_worker WHERE heartbeat_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days'
-        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-    RETURNING 1
-),
-command AS (
-    DELETE FROM dhara_command WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_command
-        WHERE created_at < statement_timestamp() - interval '{COMMANDS_DAYS} days'
-              OR (answered_at IS NULL AND created_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days')
-        ORDER BY id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-    RETURNING 1
-)
-SELECT greatest((SELECT count(*) FROM minute), (SELECT count(*) FROM worker), (SELECT count(*) FROM command))
-"""
-
-
-def prune_records(execute: Execute) -> int:
-    """Delete old statistics, worker rows, commands and turns, one batch per table. Return the largest count."""
-    [[count]] = execute(_PRUNE_RECORDS, {"limit": Pruner.BATCH})
-    expiry = f"requested_at + interval '{STALE_RECORD_DAYS} days'"
-    may_delete = can_use_table(execute, "dhara_heartbeat", "DELETE")
-    return max(int(count), _prune_by_time(execute, "dhara_heartbeat", "id", expiry) if may_delete else 0)
-
-
-_PRUNE_BULK_CHANGES = f"""/* dhara:prune_bulk_changes */
+_PRUNE_BY_TIME = """/* dhara:prune_{table} */
 WITH gone AS (
-    DELETE FROM dhara_bulk_change WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_bulk_change
-        WHERE changed_at < statement_timestamp()
-                           - greatest(make_interval(secs => %(seconds)s), interval '{STALE_RECORD_DAYS} days')
-        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    DELETE FROM {table} WHERE {key} = ANY (ARRAY(
+        SELECT {key} FROM {table} WHERE {time} < statement_timestamp() - make_interval(secs => %(seconds)s)
+        ORDER BY {time} LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
     RETURNING 1
 )
 SELECT count(*) FROM gone
 """
+
+
+def _prune_by_time(execute: Execute, table: str, key: str, time: str, seconds: float = 0.0) -> int:
+    """Delete one batch of the rows in which the SQL expression `time` is more than `seconds` ago. Return the count."""
+    statement = _PRUNE_BY_TIME.format(table=table, key=key, time=time)
+    [[count]] = execute(statement, {"seconds": seconds, "limit": Pruner.BATCH})
+    return int(count)
+
+
+def prune_records(execute: Execute) -> int:
+    """Delete old statistics, worker rows, commands and turns, one batch per table. Return the largest count."""
+    counts = [
+        _prune_by_time(execute, "dhara_minute", "id", "minute", STATISTICS_SECONDS),
+        _prune_by_time(execute, "dhara_worker", "id", "heartbeat_at", STALE_SECONDS),
+        _prune_by_time(execute, "dhara_command", "id", _COMMAND_KEPT_UNTIL),
+    ]
+    if can_use_table(execute, "dhara_heartbeat", "DELETE"):
+        counts.append(_prune_by_time(execute, "dhara_heartbeat", "id", "requested_at", STALE_SECONDS))
+    return max(counts)
 
 
 def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
@@ -223,24 +192,7 @@ def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     day. This protects a change that is still running, or whose result is about to be read.
     """
     max_retention = max(seconds for _state, seconds in get_retention_periods(options))
-    [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": max_retention, "limit": Pruner.BATCH})
-    return int(count)
-
-
-_PRUNE_BY_TIME = """/* dhara:prune_{table} */
-WITH gone AS (
-    DELETE FROM {table} WHERE {key} = ANY (ARRAY(
-        SELECT {key} FROM {table} WHERE {time} < statement_timestamp()
-        ORDER BY {time} LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
-    RETURNING 1
-)
-SELECT count(*) FROM gone
-"""
-
-
-def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
-    [[count]] = execute(_PRUNE_BY_TIME.format(table=table, key=key, time=time), {"limit": Pruner.BATCH})
-    return int(count)
+    return _prune_by_time(execute, "dhara_bulk_change", "id", "changed_at", max(max_retention, STALE_SECONDS))
 
 
 def prune_events(execute: Execute) -> int:

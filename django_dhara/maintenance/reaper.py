@@ -12,9 +12,10 @@ from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import RescuedTask
 from django_dhara.lifecycle.rescue import find_silent_workers
 from django_dhara.maintenance.surveyor import Surveyor
+from django_dhara.worker.service import Service
 
 
-class Reaper:
+class Reaper(Service):
     """Rescues running tasks whose leases have expired.
 
     An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers probably
@@ -45,7 +46,6 @@ class Reaper:
         on_rescued: Callable[[list[RescuedTask]], None] = lambda _: None,
         surveyor: Surveyor | None = None,
     ) -> None:
-        self.due_at, self.is_waiting = 0.0, False
         self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, on_rescued
         self._surveyor = surveyor or Surveyor(options)
         #: The workers whose leases are looked at, or None for all.
@@ -116,9 +116,6 @@ class Reaper:
 
     def on_shortage(self) -> None:
         self._extend_leases_until = monotonic() + self._options.lease_seconds
-
-    def finish(self, execute: Execute) -> None:
-        """Do nothing. Reapers in other processes will continue the work."""
 
     def _renew_expired(self, execute: Execute) -> None:
         started_at = monotonic()

@@ -14,6 +14,7 @@ from django_dhara.pruning.old_tasks import prune_batch
 from django_dhara.pruning.remove import RemovalResult
 from django_dhara.pruning.retention import GRACE_SECONDS, Section
 from django_dhara.states import State
+from django_dhara.worker.service import Service
 
 #: One scan of the pruner, as a pair: a function that prunes one batch, and the `since` value for its first call. The
 #: function takes `execute`, `limit` and `since`.
@@ -67,15 +68,13 @@ class ScanPlanner:
         return [section._replace(older_than=max(section.older_than, self.grace_seconds)) for section in self._sections]
 
 
-class Eraser:
+class Eraser(Service):
     """Erases the data of COMPLETED tasks that have the `erase` option, regardless of which worker ran them."""
 
     #: The maximum number of tasks that one statement erases.
     BATCH = 500
     #: The maximum time that an exiting process spends on erasing.
     FINISH_SECONDS = 5.0
-    #: Always False. A `--burst` worker does not need to wait, because `finish()` erases its tasks when it exits.
-    is_waiting = False
 
     def __init__(self, backend: str, options: Options) -> None:
         self._backend, self._pause = backend, options.sweep_seconds
@@ -92,9 +91,6 @@ class Eraser:
         has_more = self._erase(execute, GRACE_SECONDS)
         now = monotonic()
         self.due_at = now + (0.05 if has_more else max(self._pause, 20 * (now - started_at)))
-
-    def on_shortage(self) -> None:
-        """Do nothing. Erasing continues when the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
         """Erase the remaining tasks without the usual grace period, since this may be the last worker to exit."""

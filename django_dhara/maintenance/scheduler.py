@@ -19,6 +19,7 @@ from django_dhara.schedules import define, renames, tick, zone_change
 from django_dhara.schedules.tick import DueSchedule
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.service import Service
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -35,7 +36,7 @@ LOCKED_SECONDS = 0.5
 COMPUTING_SECONDS = 0.05
 
 
-class Scheduler:
+class Scheduler(Service):
     """Saves the schedules declared in code, and enqueues a task for each slot (scheduled time) that is due.
 
     Args:
@@ -44,9 +45,6 @@ class Scheduler:
     """
 
     def __init__(self, backend: DharaBackend, options: Options, run_on_signal_thread: Callable[..., None]) -> None:
-        self.due_at = 0.0
-        #: Whether more schedules may be due. A burst worker enqueues their tasks before it exits.
-        self.is_waiting = False
         self._backend, self._options, self._run_on_signal_thread = backend, options, run_on_signal_thread
         #: The table's file when the schedules were saved. `flush` replaces it, whereas removing a schedule does not.
         self._file: int | None = None
@@ -56,7 +54,7 @@ class Scheduler:
         self._limit_keys: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
-        """Enqueue the tasks for one batch of due schedules. If more are due, the next batch follows immediately."""
+        """Enqueue the tasks for one batch of due schedules. A burst worker waits until none is due."""
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
         now, due_at, file = tick.next_due_time(execute, self._backend.alias, self._unknown)
         if file != self._file:
@@ -120,12 +118,6 @@ class Scheduler:
         """Try to import functions that are not registered yet, to find out whether this worker can run them."""
         self._unknown |= paths
         self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
-
-    def on_shortage(self) -> None:
-        """Do nothing. Due tasks are enqueued late, once the server has recovered."""
-
-    def finish(self, execute: Execute) -> None:
-        """Do nothing. Other workers continue to run the schedules."""
 
 
 def _compute_limit_keys(limit_keys: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:

@@ -15,6 +15,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.database.turns import take_turn
 from django_dhara.stats import survey
 from django_dhara.telemetry import log_lines
+from django_dhara.worker.service import Service
 
 if TYPE_CHECKING:
     from django_dhara.worker import Worker
@@ -27,14 +28,12 @@ PAUSE_RATIO, MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 500, 30.0, 1800.0
 IDLE_SECONDS = 60.0
 
 
-class Surveyor:
+class Surveyor(Service):
     """Reads the survey, and takes turns at renewing it on another thread.
 
     Args:
         worker: this process's worker, if it has one. It is told of the survey, and adds its tasks and lanes to it.
     """
-
-    is_waiting = False
 
     def __init__(self, options: Options, worker: Worker | None = None) -> None:
         self._options, self._worker = options, worker
@@ -86,9 +85,3 @@ class Surveyor:
             log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=error)
         finally:
             session.close()
-
-    def on_shortage(self) -> None:
-        """Do nothing. Without a survey, all scans are complete."""
-
-    def finish(self, execute: Execute) -> None:
-        """Do nothing. Other processes will continue the work."""

@@ -8,7 +8,7 @@
 The rest are details:
 
     dispatcher.py  passes runs to the executors of `django_dhara.run`, and knows their capacity
-    service.py     the interface of the services that the loop runs
+    service.py     the base class of the services that the loop runs
     claim/         prefetching, notifications and the claim statements
     lease/         renewals
     settle/        progress, the settle thread, lasting failures, and the tasks that wait for a settled one

@@ -1,22 +1,21 @@
-"""The interface of the services that a worker runs between claims. `maintenance/` has most of them."""
+"""The base class of the services that a worker runs between claims. `maintenance/` has most of them."""
 
 from __future__ import annotations
-
-from typing import Protocol
 
 from django_dhara.database.sql import Execute
 
 
-class Service(Protocol):
+class Service:
     """Maintenance that a process runs periodically."""
 
     #: When to call `tick` next, by the monotonic clock. Only the service changes this.
-    due_at: float
+    due_at = 0.0
     #: Whether the service has upcoming work that a `--burst` worker must wait for before it exits.
-    is_waiting: bool
+    is_waiting = False
 
     def tick(self, execute: Execute) -> None:
         """Do one step of the work and set `due_at`. Database errors are raised to the caller."""
+        raise NotImplementedError
 
     def on_shortage(self) -> None:
         """Called when the server refuses a statement for lack of disk space, memory or connections.

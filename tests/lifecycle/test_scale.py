@@ -18,8 +18,9 @@ from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.encoding.ids import new_worker_id
 from django_dhara.lifecycle import QueueSelection
-from django_dhara.maintenance.pruner import Pruner, get_retention_periods, prune
+from django_dhara.maintenance.pruner import Pruner, get_retention_periods
 from django_dhara.models import Attempt, Command, Minute, Task
+from django_dhara.pruning import old_tasks
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from django_dhara.worker.claims import ClaimCoordinator
@@ -142,7 +143,6 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     [pruning, claiming] = sessions(2)
     for session in (pruning, claiming):
         session.connection.execute("SET lock_timeout = '200ms'")
-    options = task_backends["default"].settings
     task, claimed, ended = Task.objects.pending().first(), [], Event()
 
     def claim_on():
@@ -151,8 +151,8 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
 
     claims = ThreadPoolExecutor(1).submit(claim_on)
     batches = []
-    what = {"alias": "default", "backend": "default", "options": options, "state": State.COMPLETED, "seconds": 0.0}
-    while count := prune(pruning.execute, **what):
+    what = {"older_than": 0.0, "keyed_older_than": 0.0, "limit": Pruner.BATCH}
+    while count := old_tasks.prune(pruning.execute, "default", "default", State.COMPLETED, **what):
         batches.append(count)
     ended.set()
     claims.result(TIMEOUT)
