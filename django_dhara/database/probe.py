@@ -10,9 +10,10 @@ import psycopg
 from django import db
 from django.db.utils import DatabaseErrorWrapper
 
-from django_dhara.database.session import Disconnected, Session, one_line
+from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.errors import NoFreeConnection, exception_chain
+from django_dhara.telemetry.log_events import one_line
 
 #: The time limit for a probe's connection attempt, and for each of its statements.
 TIMEOUT_SECONDS = 5.0

@@ -25,6 +25,7 @@ from django_dhara.database.ownership import Ownership, find_ownership, proves_sh
 from django_dhara.database.prepared import number_parameters
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
+from django_dhara.telemetry.log_events import one_line
 
 #: The SQLSTATEs for a deadlock, a serialization failure, a lock timeout and a statement timeout. The statement had no
 #: effect and can be retried.
@@ -382,7 +383,3 @@ def _is_server_side(error: psycopg.Error) -> bool:
     if error.sqlstate is None:
         return isinstance(error, (psycopg.OperationalError, psycopg.InterfaceError))
     return error.sqlstate[:3] == "57P" or error.sqlstate[:2] in ("08", "53") or error.sqlstate == READ_ONLY
-
-
-def one_line(error: BaseException) -> str:
-    return " ".join(str(error).split()) or type(error).__name__

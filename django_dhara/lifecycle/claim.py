@@ -145,13 +145,13 @@ FULL_SCAN = ClaimView()
 class ClaimResult(NamedTuple):
     """The result of a claim.
 
-    `claims` are the claimed tasks, in the order in which to start them. `orders` are the commands for this worker.
+    `claims` are the claimed tasks, in the order in which to start them. `commands` are addressed to this worker.
     `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim, so
     that this claim can skip the part of the index that had no pending tasks.
     """
 
     claims: list[Claim]
-    orders: list[WorkerCommand]
+    commands: list[WorkerCommand]
     due_in: float | None
     view: ClaimView
 

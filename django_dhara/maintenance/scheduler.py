@@ -54,7 +54,7 @@ class Scheduler(Service):
         self._limit_keys: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
-        """Enqueue the tasks for one batch of due schedules. A burst worker waits until none is due."""
+        """Enqueue the tasks for one batch of due schedules. If more are due, the next batch follows immediately."""
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
         now, due_at, file = tick.next_due_time(execute, self._backend.alias, self._unknown)
         if file != self._file:

@@ -8,9 +8,10 @@ import psycopg
 
 from django_dhara.conf import Options
 from django_dhara.database.environment import EnvironmentGuard
-from django_dhara.database.session import Busy, Disconnected, Session, one_line
+from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.log_events import one_line
 from django_dhara.worker.control.waker import Waker
 from django_dhara.worker.service import Service
 

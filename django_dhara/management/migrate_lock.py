@@ -27,7 +27,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from django_dhara.conf.values import parse_dsn
 from django_dhara.database.ownership import CONTRADICTION, Ownership, find_ownership
-from django_dhara.database.session import one_line, probe_sharing
+from django_dhara.database.session import probe_sharing
+from django_dhara.telemetry.log_events import one_line
 
 #: The advisory lock's key ("dhara_mg" in ASCII). It must never change between releases. The lock is per database.
 LOCK_KEY = int.from_bytes(b"dhara_mg", "big")

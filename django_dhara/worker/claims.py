@@ -136,7 +136,7 @@ class ClaimCoordinator:
         """An unhealthy worker hands back its prefetched tasks, and its claims only fetch commands."""
         self._is_unhealthy = not is_healthy
         if is_healthy:
-            self.rescan()
+            self.scope.reset()
             self.wake()
         else:
             self._runs.hand_back_waiting()
@@ -162,10 +162,6 @@ class ClaimCoordinator:
         demand = self._runs.demand(None)
         is_empty = self._runs.dispatcher.is_ready and demand.kinds <= self.scope.exhausted_kinds
         return is_empty and not self.limit_claimer.has_work_within(demand.left_out, seconds)
-
-    def rescan(self) -> None:
-        """Make the next claim a full scan."""
-        self.scope.reset()
 
     @property
     def requeue_at(self) -> float:
@@ -308,7 +304,7 @@ class ClaimCoordinator:
         self._paused_until = monotonic() + START_SECONDS if is_partial_batch else 0.0
         retry_at = self.scope.exclusions_paused_until if must_wait else self.scope.retry_at
         self._claim_at = min(self._next_poll_at(result.due_in), retry_at, self._paused_until or inf)
-        self._commands.execute_commands(execute, result.orders)
+        self._commands.execute_commands(execute, result.commands)
 
     def _lowest_priority(self, held_priority: int | None) -> int:
         """Return the lowest priority at which to claim pending tasks.

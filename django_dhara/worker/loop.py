@@ -174,7 +174,7 @@ class Worker:
         )
         self._releaser = Releaser(self.id, options, self._claims, self._recorder, self.run_on_signal_thread)
         self._settler = Settler(
-            self.id, self._runs, self._reports, self._recorder, self._settle_thread, options, listener=self._releaser
+            self.id, self._runs, self._reports, self._recorder, self._settle_thread, options, releaser=self._releaser
         )
         self._leases = Leases(
             self.id, self._runs, options, on_lost=self._settler.on_lost, register=self.registration.register
@@ -209,7 +209,7 @@ class Worker:
             local(self._check_runs, lambda: self._check_at if runs.is_busy else NEVER),
             local(self._advance_drain, lambda: NOW if drain.is_due else NEVER),
             local(self._prober.tick, lambda: self._prober.due_at),
-            local(collect_settled, lambda: NOW if settler.has_finished_job else NEVER),
+            local(collect_settled, lambda: NOW if self._settle_thread.has_finished_job else NEVER),
             local(self._connector.ensure_connected, lambda: NEVER if session.is_open else self._connector.due_at),
             urgent(self._settle, self._settle_at, finish=self._settle_remaining),
             urgent(self._renew, lambda: self._leases.due_at),
@@ -352,7 +352,7 @@ class Worker:
         self._prober.finish()
         while self._runs.endings and monotonic() < deadline:
             self._waker.sleep_until(
-                lambda: NOW if settler.has_finished_job else min(settler.due_at(at_once=True), deadline)
+                lambda: NOW if self._settle_thread.has_finished_job else min(settler.due_at(at_once=True), deadline)
             )
             with suppress(Busy):
                 settler.settle(execute, at_once=True)
@@ -453,7 +453,7 @@ class Worker:
 
         It is safe to call this from any thread, and more than once.
         """
-        self._drain.request()
+        self._drain.is_requested = True
         self.exit_deadline.start()
         self._claims.stop()
         self._prober.hurry()
@@ -466,7 +466,7 @@ class Worker:
 
         A second signal interrupts the running functions immediately. A drain command does not count as a signal.
         """
-        self._drain.count_signal()
+        self._drain.signals += 1
         if self._drain.signals > 1:
             self.exit_deadline.hurry()
         self.stop()

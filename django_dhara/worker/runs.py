@@ -221,9 +221,6 @@ class ClaimedRuns:
         """Remove and return the run's exception. The caller must then have the signal thread call `forget()` on it."""
         return self._exceptions.pop(run, None)
 
-    def replace_ending(self, run: Run, ending: Ending) -> None:
-        self.endings[run] = ending
-
     def postpone_write(self, run: Run, seconds: float, *, is_hopeless: bool) -> None:
         """Delay an outcome that could not be written. If that is hopeless, its lease is allowed to expire."""
         run.refused_until, run.is_hopeless = monotonic() + seconds, is_hopeless
@@ -467,10 +464,6 @@ class Endings(dict[Run, Ending]):
     def count_timeout(self, run: Run) -> int:
         self._timeouts[run] += 1
         return self._timeouts[run]
-
-    def backdate(self, since: float) -> None:
-        """Move `waiting_since` back to when the last write began, in case that write skipped some outcomes."""
-        self.waiting_since = since
 
 
 def _interruption(run: Run) -> Outcome:

@@ -13,7 +13,7 @@ Each write carries the run's lease number, so repeating it is harmless. There ar
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from logging import INFO
 from math import inf
@@ -28,7 +28,7 @@ from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
-from django_dhara.lifecycle import Claim, Ending, RescuedTask, SettleResult
+from django_dhara.lifecycle import Ending, RescuedTask, SettleResult
 from django_dhara.logs.warn import new_warning, warn_after_commit, warn_before_retry
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
@@ -43,6 +43,7 @@ from django_dhara.worker.settle.settle_thread import Job, SettleThread
 
 if TYPE_CHECKING:
     from django_dhara.worker.runs import ClaimedRuns
+    from django_dhara.worker.settle.held_tasks import Releaser
     from django_dhara.worker.settle.reports import Reports
 
 WriteResult = SettleResult | Exception
@@ -64,31 +65,13 @@ MAX_TIMEOUTS = 5
 MIN_RUNS_FOR_THREAD = 100
 
 
-class SettleListener:
-    """Is told what has been settled. In a worker, this is the `Releaser`."""
-
-    def settled(self, claim: Claim, state: State) -> None:
-        """Called with the new state of each task."""
-
-    def handed_back(self, claim: Claim) -> None:
-        """Called for a task that has returned to the queue without having started."""
-
-    def suspended(self, claim: Claim, delay: float) -> None:
-        """Called for a run that has ended at a step."""
-
-    def rescued(self, tasks: list[UUID]) -> None:
-        """Called for tasks that were requeued or ended without a run of this worker."""
-
-    def follow_up_in_thread(self, execute: Execute, ended: list[UUID]) -> None:
-        """Called on the settle thread, with the tasks that it has moved to a final state."""
-
-
 class Settler:
     """Settles the ended runs of a worker.
 
     Args:
         reports: the runs' progress reports, which are written before their outcomes.
         settle_thread: the settle thread, which writes outcomes while the control loop claims.
+        releaser: is told what has been settled.
     """
 
     def __init__(
@@ -97,16 +80,16 @@ class Settler:
         runs: ClaimedRuns,
         reports: Reports,
         recorder: stats.Recorder,
-        settle_thread: SettleThread[SettleResult | Exception],
+        settle_thread: SettleThread[WriteResult],
         options: Options,
         *,
-        listener: SettleListener | None = None,
+        releaser: Releaser,
     ) -> None:
         self._worker, self._runs, self._reports, self._recorder = worker, runs, reports, recorder
-        self._settle_thread, self._listener = settle_thread, listener or SettleListener()
+        self._settle_thread, self._releaser = settle_thread, releaser
         self._max_interrupted = options.max_interrupted
         self.failures = LastingFailures(options.report_after_failures, recorder, runs.run_on_signal_thread)
-        self.breakers = BreakerTracker(runs, recorder, self._listener.rescued)
+        self.breakers = BreakerTracker(runs, recorder, releaser.rescued)
         #: The start time and the runs of each job on the settle thread, oldest first.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
         self._batch_size = BatchSize(MAX_RUNS)
@@ -159,13 +142,7 @@ class Settler:
         if atomic_runs := [run for run in runs if run.settled is not None]:
             self._on_results(atomic_runs, [SettleResult(run.settled) for run in atomic_runs])
         unsettled_runs = [run for run in runs if run in endings]
-        job = partial(
-            write_outcomes,
-            worker=self._worker,
-            endings=[endings[run] for run in unsettled_runs],
-            max_interrupted=self._max_interrupted,
-            on_minimal=self._warn_of_lost_result,
-        )
+        job = partial(self._write, [endings[run] for run in unsettled_runs])
         if len(unsettled_runs) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
             self._jobs.append((now, unsettled_runs))
             self._settle_thread.start(partial(self._write_in_thread, job, unsettled_runs))
@@ -179,6 +156,44 @@ class Settler:
         self._batch_size.succeeded()
         self._pause_if_none_settled(bool(runs), unsettled_runs, now)
 
+    def _write(self, endings: Sequence[Ending], execute: Execute) -> Iterator[WriteResult]:
+        """Settle runs and yield the results in the order of `endings`. This may run on the settle thread.
+
+        Each result is yielded as soon as it is known, so that a later failure does not lose it. If not even a minimal
+        version of an outcome could be stored, the exception is yielded instead of a result.
+        """
+        if not endings:
+            return
+        sent_at = monotonic()
+        try:
+            results = self._store(execute, endings)
+        except UNSTORABLE_ERRORS as error:
+            if len(endings) == 1:
+                yield self._write_minimal(execute, endings[0], error)
+            else:
+                for ending in endings:
+                    yield from self._write([ending], execute)
+            return
+        counters.SETTLE_SECONDS.observe(monotonic() - sent_at)
+        counters.SETTLE_RUNS.observe(len(endings))
+        yield from results
+
+    def _write_minimal(self, execute: Execute, ending: Ending, error: Exception) -> WriteResult:
+        minimal_ending = ending.minimal()
+        log_lines.OUTCOME_MINIMAL.log_throttled(ending.id, task_id=ending.id, exc_info=error)
+        if minimal_ending == ending:
+            return error
+        try:
+            [result] = self._store(execute, [minimal_ending])
+        except UNSTORABLE_ERRORS as second_error:
+            return second_error
+        if result.state:
+            self._warn_of_lost_result(ending)
+        return result
+
+    def _store(self, execute: Execute, endings: Sequence[Ending]) -> list[SettleResult]:
+        return lifecycle.settle(execute, self._worker, endings, max_interrupted=self._max_interrupted)
+
     def _on_write_failed(self, runs: Sequence[Run], error: Busy | Disconnected) -> None:
         """A very large outcome may never be written in time. Let others go first, and in the end drop its details."""
         if isinstance(error, Busy):
@@ -189,7 +204,7 @@ class Settler:
         self._runs.postpone_write(run, REFUSED_SECONDS, is_hopeless=run.is_hopeless)
         if endings.count_timeout(run) >= MAX_TIMEOUTS:
             log_lines.OUTCOME_MINIMAL.log_throttled(run.claim.id, task_id=run.claim.id, exc_info=error)
-            self._runs.replace_ending(run, endings[run].minimal())
+            endings[run] = endings[run].minimal()
             self._warn_of_lost_result(endings[run])
 
     def _warn_of_lost_result(self, ending: Ending) -> None:
@@ -203,12 +218,7 @@ class Settler:
             if isinstance(result, SettleResult) and result.state in FINAL:
                 ended_ids.append(run.claim.id)
             yield result
-        self._listener.follow_up_in_thread(execute, ended_ids)
-
-    @property
-    def has_finished_job(self) -> bool:
-        """Whether the settle thread has finished a job that has not been processed yet."""
-        return self._settle_thread.has_finished_job
+        self._releaser.follow_up_in_thread(execute, ended_ids)
 
     def process_finished_job(self) -> None:
         """Process a finished job of the settle thread, if there is one.
@@ -228,7 +238,7 @@ class Settler:
         if error is None and not results:
             return  # the settle thread could not connect, so the control loop will settle these runs
         self._pause_if_none_settled(True, runs, monotonic())
-        self._runs.endings.backdate(since=started_at)
+        self._runs.endings.waiting_since = started_at  # the write may have skipped some outcomes
         if error is not None:
             raise error
 
@@ -249,7 +259,7 @@ class Settler:
         ]
         if endings:
             log_lines.STRAYS_RETURNED.log(count=len(endings))
-            lifecycle.settle(execute, self._worker, endings, max_interrupted=self._max_interrupted)
+            self._store(execute, endings)
 
     def _on_results(self, runs: Sequence[Run], results: Iterable[WriteResult]) -> None:
         """Process the results of a settle job. If the job failed, there are fewer results than runs.
@@ -261,13 +271,13 @@ class Settler:
             if use_fast_path and result == _COMPLETED and type(run.outcome) is Completed and not run.stop_reasons:
                 self._settled += 1
                 self._recorder.count_completed(run.alias, run.claim, self._runs.forget(run).seconds)
-                self._listener.settled(run.claim, State.COMPLETED)
+                self._releaser.settled(run.claim, State.COMPLETED)
                 if run.claim.line:
                     self.breakers.add(run, run.outcome, State.COMPLETED)
             else:
                 self._on_result(run, result)
 
-    def _on_result(self, run: Run, result: SettleResult | Exception) -> None:
+    def _on_result(self, run: Run, result: WriteResult) -> None:
         if isinstance(result, Exception):
             self._on_unstorable(run, result)
         elif result.state is not None:
@@ -281,11 +291,11 @@ class Settler:
         ending = self._runs.forget(run)
         # A hand-back is not a run. It counts only if it ends a canceled task, which may release others in a burst.
         self._settled += state in FINAL or not isinstance(ending.outcome, HandedBack)
-        self._listener.settled(run.claim, state)
+        self._releaser.settled(run.claim, state)
         if state is State.PENDING and isinstance(ending.outcome, HandedBack):
-            self._listener.handed_back(run.claim)
+            self._releaser.handed_back(run.claim)
         elif isinstance(ending.outcome, Snoozed) and ending.outcome.step is not None:
-            self._listener.suspended(run.claim, ending.outcome.delay)
+            self._releaser.suspended(run.claim, ending.outcome.delay)
         elif state is State.COMPLETED and not isinstance(ending.outcome, Completed):
             warn_after_commit(run, ending.outcome)
             if error := getattr(ending.outcome, "error", None):
@@ -329,15 +339,8 @@ class Settler:
             self._runs.run_on_signal_thread(exception.forget)
 
 
-def select_batch(
-    endings: dict[Run, Ending], now: float, without: Collection[Run] = (), most: int = MAX_RUNS
-) -> list[Run]:
-    """Return the runs whose outcomes fit into one statement, oldest first.
-
-    Args:
-        without: runs to leave out.
-        most: the maximum number of runs.
-    """
+def select_batch(endings: dict[Run, Ending], now: float, without: Collection[Run], most: int) -> list[Run]:
+    """Return at most `most` runs whose outcomes fit into one statement, oldest first, except those in `without`."""
     batch: list[Run] = []
     size = 0
     for run, ending in endings.items():
@@ -356,57 +359,3 @@ def _outcome_size(ending: Ending) -> int:
         return len(outcome.result)
     error: Error | None = getattr(outcome, "error", None)
     return len(error.message) + len(error.traceback) if error else 0
-
-
-def write_outcomes(
-    execute: Execute,
-    worker: UUID,
-    endings: Sequence[Ending],
-    *,
-    max_interrupted: int,
-    on_minimal: Callable[[Ending], None] = lambda ending: None,
-) -> Iterator[SettleResult | Exception]:
-    """Settle runs and yield the results in the order of `endings`.
-
-    Each result is yielded as soon as it is known, so that a later failure does not lose it. If not even a minimal
-    version of an outcome could be stored, the exception is yielded instead of a result.
-
-    Args:
-        on_minimal: called with each ending that was stored without its details.
-    """
-    try:
-        results = _settle(execute, worker, endings, max_interrupted) if endings else []
-    except UNSTORABLE_ERRORS as error:
-        if len(endings) == 1:
-            result = _write_minimal(execute, worker, endings[0], error, max_interrupted=max_interrupted)
-            if isinstance(result, SettleResult) and result.state:
-                on_minimal(endings[0])
-            yield result
-        else:
-            for ending in endings:
-                yield from write_outcomes(
-                    execute, worker, [ending], max_interrupted=max_interrupted, on_minimal=on_minimal
-                )
-        return
-    yield from results
-
-
-def _settle(execute: Execute, worker: UUID, endings: Sequence[Ending], max_interrupted: int) -> list[SettleResult]:
-    sent_at = monotonic()
-    results = lifecycle.settle(execute, worker, endings, max_interrupted=max_interrupted)
-    counters.SETTLE_SECONDS.observe(monotonic() - sent_at)
-    counters.SETTLE_RUNS.observe(len(endings))
-    return results
-
-
-def _write_minimal(
-    execute: Execute, worker: UUID, ending: Ending, error: Exception, *, max_interrupted: int
-) -> SettleResult | Exception:
-    minimal_ending = ending.minimal()
-    log_lines.OUTCOME_MINIMAL.log_throttled(ending.id, task_id=ending.id, exc_info=error)
-    if minimal_ending == ending:
-        return error
-    try:
-        return lifecycle.settle(execute, worker, [minimal_ending], max_interrupted=max_interrupted)[0]
-    except UNSTORABLE_ERRORS as second_error:
-        return second_error

@@ -563,7 +563,7 @@ def test_claim_with_limit_zero_only_reads_commands(run):
     Command.objects.create(worker_id=WORKER, verb="STACKS", answered_at=Now())
     haul = claim(run, limit=0)
     assert (haul.claims, haul.due_in) == ([], None)
-    assert haul.orders == [(mine.id, "DRAIN", {"why": "deploy"})]
+    assert haul.commands == [(mine.id, "DRAIN", {"why": "deploy"})]
     assert not Task.objects.running().exists()
 
 
@@ -572,7 +572,7 @@ def test_claim_returns_commands_in_order_along_with_tasks(run):
     made = [Command.objects.create(worker_id=WORKER, verb=verb) for verb in ("STACKS", "CANCEL", "DRAIN")]
     haul = claim(run)
     assert ids(haul.claims) == [task.id]
-    assert [order.id for order in haul.orders] == [command.id for command in made]
+    assert [order.id for order in haul.commands] == [command.id for command in made]
 
 
 @pytest.mark.oldest
@@ -1053,7 +1053,7 @@ def test_full_lifecycle_works_on_a_worker_session(sessions):
     assert revive_task(run, task.id) is True
     claim(run)
     assert cancel_task(run, task.id) == "requested"
-    assert [order.verb for order in claim(run, limit=0).orders] == ["CANCEL"]
+    assert [order.verb for order in claim(run, limit=0).commands] == ["CANCEL"]
     assert settle("fail", run, fresh(task)) == SettleResult(State.CANCELED)
     assert Attempt.objects.filter(task_id=task.id).count() == 4
     assert old_tasks.prune(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1

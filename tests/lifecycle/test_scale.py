@@ -143,6 +143,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     [pruning, claiming] = sessions(2)
     for session in (pruning, claiming):
         session.connection.execute("SET lock_timeout = '200ms'")
+    options = task_backends["default"].settings
     task, claimed, ended = Task.objects.pending().first(), [], Event()
 
     def claim_on():

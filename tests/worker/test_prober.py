@@ -31,7 +31,7 @@ class Bench:
         monkeypatch.setattr(prober, "Thread", lambda target, **_: Mock(start=lambda: self.threads.append(target)))
         monkeypatch.setattr(probe, "probe", lambda alias, name: self.refusals.get(alias))
         options = replace(task_backends["default"].settings, database="queue", lease_seconds=30)
-        self.runs = runs = SimpleNamespace(endings=self.endings, replace_ending=self.endings.__setitem__, limit=None)
+        self.runs = runs = SimpleNamespace(endings=self.endings, limit=None)
         vars(runs).update(runs=[], running=0, hand_back_waiting=Mock(), set_limit=partial(setattr, runs, "limit"))
         self.prober = prober.Prober("w", options, runs, wake=Mock(), on_change=Mock(), fail=pytest.fail)
 

@@ -30,7 +30,7 @@ def ended(execute):
             runs.take(claim(execute, task, WORKER), inf)
             until(lambda: runs.collect_ended_runs() or runs.endings)
             [run] = runs.endings
-            yield task, run, reports, Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings)
+            yield task, run, reports, Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings, releaser=Mock())
 
 
 def settle_until_completed(settler, execute, task):
@@ -56,7 +56,7 @@ def test_progress_that_the_database_rejects_does_not_hold_back_the_outcome(ended
     task, run, reports, settler = ended
     reports.progress(run, "not JSON")
     settle_until_completed(settler, sessions(1)[0].execute, task)
-    assert (task.progress, bool(reports)) == (None, False)
+    assert (task.progress, reports.has_progress_for([run])) == (None, False)
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

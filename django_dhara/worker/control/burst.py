@@ -70,7 +70,7 @@ class Burst:
                 f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: "
                 f"{_format_tasks(due_tasks)}"
             )
-        self._coordinator.rescan()
+        self._coordinator.scope.reset()
         return bool(due_tasks)
 
 

@@ -28,7 +28,7 @@ class Drain:
 
     def __init__(self, worker: Registration, seconds: float) -> None:
         self._registration, self._seconds = worker, seconds
-        #: Whether the worker has been asked to stop.
+        #: Whether the worker has been asked to stop. Any thread may set this.
         self.is_requested = False
         #: The number of stop signals received. The second one interrupts the running functions at once.
         self.signals = 0
@@ -36,13 +36,6 @@ class Drain:
         self._deadline: float | None = None
         self._interrupted_at: float | None = None
         self._is_written = False
-
-    def request(self) -> None:
-        """Safe to call from any thread."""
-        self.is_requested = True
-
-    def count_signal(self) -> None:
-        self.signals += 1
 
     @property
     def is_due(self) -> bool:

@@ -13,23 +13,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-logger = logging.getLogger("django_dhara.worker")
-
-
-class _RedirectFilter(logging.Filter):
-    """A logging filter that forwards its creating thread's records to a second thread, as long as that one is alive."""
-
-    def __init__(self, submit: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> None:
-        super().__init__()
-        self._thread = threading.get_ident()
-        self._submit, self._is_alive = submit, is_alive
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        if threading.get_ident() != self._thread or not self._is_alive():
-            return True
-        self._submit(partial(logging.getLogger(record.name).callHandlers, record))
-        return False
-
 
 @contextmanager
 def redirect_records(callback: Callable[[Callable[[], Any]], None], is_alive: Callable[[], bool]) -> Iterator[None]:
@@ -39,8 +22,15 @@ def redirect_records(callback: Callable[[Callable[[], Any]], None], is_alive: Ca
         callback: schedules a call on the other thread.
         is_alive: returns whether that thread is alive. If it is not, the current thread writes its own records.
     """
-    redirect = _RedirectFilter(callback, is_alive)
-    loggers = logger, logging.getLogger("django_dhara")
+    thread = threading.get_ident()
+
+    def redirect(record: logging.LogRecord) -> bool:
+        if threading.get_ident() != thread or not is_alive():
+            return True
+        callback(partial(logging.getLogger(record.name).callHandlers, record))
+        return False
+
+    loggers = logging.getLogger("django_dhara.worker"), logging.getLogger("django_dhara")
     for each in loggers:
         each.addFilter(redirect)
     try:

@@ -187,7 +187,7 @@ class Prober:
         is_excused = is_counted or run in self._refused
         is_counted = is_counted or self._refused_tasks.count(run.claim.id) > MAX_REFUSALS
         if is_excused and isinstance(outcome, Failed) and not outcome.must_count and self._may_repeat(run, is_counted):
-            self._runs.replace_ending(run, ending._replace(outcome=Interrupted(outcome.error, is_counted)))
+            self._runs.endings[run] = ending._replace(outcome=Interrupted(outcome.error, is_counted))
         self._runs.endings.decide(run)
         return []
 

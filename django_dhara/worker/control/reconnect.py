@@ -13,6 +13,7 @@ from django_dhara.database.ownership import CONTRADICTION, Ownership
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.durations import jitter
 from django_dhara.telemetry import log_lines
+from django_dhara.telemetry.log_events import one_line
 from django_dhara.worker.control import registration
 
 #: The pause between connection attempts starts at twice `CONNECT_SECONDS` and doubles up to `RECONNECT_SECONDS`.
@@ -70,7 +71,7 @@ class Connector:
             return self._restore()
         except (Busy, psycopg.Error) as error:
             # The worker has not recovered until its row and leases are written. The next attempt starts over.
-            raise Disconnected(" ".join(str(error).split())) from error
+            raise Disconnected(one_line(error)) from error
 
     def _restore(self) -> bool:
         if not self.is_registered:

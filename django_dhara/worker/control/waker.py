@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from selectors import EVENT_READ, DefaultSelector
 from time import monotonic
@@ -68,11 +68,9 @@ class Waker:
                 self._selector.unregister(socket)
 
     def _drain_pipe(self) -> None:
-        try:
+        with suppress(BlockingIOError):
             while os.read(self.reader, 4096):
                 pass
-        except BlockingIOError:
-            return
 
     @contextmanager
     def on_signals(self, handler: Callable[[], Any], stop_signals: StopSignals | None = None) -> Iterator[None]:

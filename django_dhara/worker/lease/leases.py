@@ -81,7 +81,7 @@ class Leases:
         for run, ending in endings.items():
             # Invalidate the outcome of a refused run, because a new claim of its task could reuse the lease number.
             if run.key in refused_keys:
-                self._runs.replace_ending(run, ending._replace(lease=NO_LEASE))
+                endings[run] = ending._replace(lease=NO_LEASE)
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
         # Skip runs that have already ended. Their renewal may have been refused only because they were settled by a
@@ -92,8 +92,7 @@ class Leases:
                 self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
-        """Renew the leases in one statement or, if the server is slow, in batches that start with the earliest
-        expiry."""
+        """Renew the leases in one statement or, if the server is slow, in batches. The earliest expiry goes first."""
         try:
             if self.is_late:
                 lifecycle.write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat

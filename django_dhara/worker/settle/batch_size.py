@@ -27,8 +27,7 @@ class BatchSize:
         self.size = self._max_size = most
 
     def for_each_batch(self, rows: Sequence[T], write: Callable[[Sequence[T]], None]) -> None:
-        """Split the rows into batches and call `write` with each. It is called once even if there are no
-        rows.
+        """Split the rows into batches and call `write` with each. It is called once even if there are no rows.
 
         Raises:
             Busy: the callback's statement timed out. The caller retries the remaining rows later.

@@ -30,7 +30,6 @@ from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.stats import survey
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import is_sharded
-from django_dhara.worker.settling import SettleListener
 
 if TYPE_CHECKING:
     from django_dhara.worker.claims import ClaimCoordinator
@@ -52,7 +51,7 @@ SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVER
 """
 
 
-class Releaser(SettleListener):
+class Releaser:
     """Releases tasks whose dependencies have ended, cancels expired tasks, and saves the limits defined in code.
 
     Args:

@@ -102,9 +102,6 @@ class Reports:
         """Whether a function is blocked until its report is written."""
         return bool(self._checkpoints or self._starts)
 
-    def __bool__(self) -> bool:
-        return bool(self._progress or self._checkpoints or self._starts)
-
     @property
     def due_at(self) -> float:
         blocking = [*self._checkpoints.copy(), *self._starts.copy()] if self.is_urgent else ()
