@@ -63,10 +63,8 @@ class Loop:
 
     def claim(self) -> list[Claim]:
         """Claim a batch."""
-        return lifecycle.claim(
-            self._execute, "default", QueueSelection("default"), self._worker,
-            limit=self._batch, suspects=1, lease_seconds=_LEASE_SECONDS,
-        ).claims  # fmt: skip
+        terms = lifecycle.ClaimSettings(self._worker, _LEASE_SECONDS)
+        return lifecycle.claim(self._execute, "default", QueueSelection("default"), terms, limit=self._batch).claims
 
     def settle(self, claims: list[Claim]) -> None:
         """Complete what was claimed."""

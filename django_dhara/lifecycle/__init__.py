@@ -40,6 +40,7 @@ primary key, and chooses that if it expects the table to be empty. For the same 
 a subquery into a join.
 
 Each function takes `execute`, which runs a statement on the worker's own session or on Django's connection (`sql.on`).
+The package itself offers only the main verbs and their types.
 """
 
 from typing import TYPE_CHECKING
@@ -47,76 +48,37 @@ from typing import TYPE_CHECKING
 from django_dhara.lazy import import_on_first_use
 
 if TYPE_CHECKING:
-    from django_dhara.lifecycle.claim import (
-        Claim,
-        ClaimResult,
-        ClaimView,
-        DueTask,
-        QueueSelection,
-        WorkerCommand,
-        claim,
-        get_due_tasks,
-    )
+    from django_dhara.lifecycle.claim import Claim, ClaimSettings, QueueSelection, claim
     from django_dhara.lifecycle.contents import read_contents
-    from django_dhara.lifecycle.insert import NewTask
-    from django_dhara.lifecycle.rescue import (
-        ReaperCheckIn,
-        RescuedTask,
-        check_in_reaper,
-        extend_expired_leases,
-        has_abandoned,
-        rescue,
-    )
-    from django_dhara.lifecycle.running import (
-        Renewal,
-        Report,
-        get_owned_runs,
-        record_starts,
-        renew,
-        store_reports,
-        write_heartbeat,
-    )
+    from django_dhara.lifecycle.rescue import RescuedTask, rescue
+    from django_dhara.lifecycle.running import Report, renew, store_reports
     from django_dhara.lifecycle.settle import Ending, SettleResult, settle, settle_in_transaction
 
 __all__ = [
     "Claim",
-    "ClaimResult",
-    "ClaimView",
-    "DueTask",
+    "ClaimSettings",
     "Ending",
-    "NewTask",
     "QueueSelection",
-    "ReaperCheckIn",
-    "Renewal",
     "Report",
     "RescuedTask",
     "SettleResult",
-    "WorkerCommand",
-    "check_in_reaper",
     "claim",
-    "extend_expired_leases",
-    "get_due_tasks",
-    "get_owned_runs",
-    "has_abandoned",
     "read_contents",
-    "record_starts",
     "renew",
     "rescue",
     "settle",
     "settle_in_transaction",
     "store_reports",
-    "write_heartbeat",
 ]
 
 if not TYPE_CHECKING:  # hidden from type checkers, so that they still report unknown names
     __getattr__ = import_on_first_use(
         __name__,
         {
-            "claim": "Claim ClaimResult ClaimView DueTask QueueSelection WorkerCommand claim get_due_tasks",
+            "claim": "Claim ClaimSettings QueueSelection claim",
             "contents": "read_contents",
-            "insert": "NewTask",
-            "rescue": "ReaperCheckIn RescuedTask check_in_reaper extend_expired_leases has_abandoned rescue",
-            "running": "Renewal Report get_owned_runs record_starts renew store_reports write_heartbeat",
+            "rescue": "RescuedTask rescue",
+            "running": "Report renew store_reports",
             "settle": "Ending SettleResult settle settle_in_transaction",
         },
     )

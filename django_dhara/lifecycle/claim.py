@@ -168,49 +168,52 @@ class QueueSelection:
         return (not self.queues or queue in self.queues) and queue not in self.exclude
 
 
+class ClaimSettings(NamedTuple):
+    """The worker that claims, and the terms that apply to all of its claim statements."""
+
+    worker: UUID
+    lease_seconds: float
+    #: The maximum number of suspects (tasks that may have crashed a worker) to claim.
+    suspects: int = 1
+    #: The number of lost runs that makes a task DEAD. It must be None unless the worker calls `decide_starts` for the
+    #: claims whose `must_record_start` is true.
+    max_lost: int | None = None
+    #: The highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
+    suspicion: int = REPEATED
+    #: The functions whose suspects are accepted in any case if they may share a child process, as an SQL array.
+    sharing: str = "{}"
+
+
 def claim(
     execute: Execute,
     alias: str,
     wanted: QueueSelection,
-    worker: UUID,
+    terms: ClaimSettings,
     *,
     limit: int,
-    suspects: int,
-    lease_seconds: float,
     unknown: Collection[str] = (),
     view: ClaimView = FULL_SCAN,
     with_contents: bool = True,
-    max_lost: int | None = None,
     notes: ClaimNotes | None = None,
     durable: bool = True,
-    suspicion: int = REPEATED,
-    sharing: Collection[str] = (),
 ) -> ClaimResult:
     """Claim at most `limit` ready tasks for a worker, mark them as running, and read the worker's commands.
 
     Args:
         limit: if 0, only the commands are read.
-        suspects: the maximum number of suspects (tasks that may have crashed a worker) to claim.
-        lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
             of claimed tasks. `worker/claim/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
-        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`
-            for the claims whose `must_record_start` is true.
         notes: passes information about held tasks in and out, and is updated in place.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
-        suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
-        sharing: paths of functions whose suspects are accepted in any case if they may share a child process.
     """
-    parameters = _build_parameters(wanted, unknown, view, limit, suspects)
     statement = _build_claim_statement(alias, has_queue_list=bool(wanted.queues), with_contents=with_contents)
-    parameters |= {"durable": durable, "suspicion": suspicion, "sharing": array(list(sharing))}
+    parameters = _build_parameters(wanted, terms, unknown, view, limit) | {"durable": durable}
     if notes:
         parameters["lowest"] = notes.lowest_priority
-    rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
-    result = _parse_claim_rows(rows, notes)
+    result = _parse_claim_rows(execute(statement, parameters), notes)
     return result if limit else result._replace(view=view)
 
 
@@ -226,16 +229,17 @@ def get_due_tasks(
     execute: Execute, alias: str, wanted: QueueSelection, *, limit: int, unknown: Collection[str] = ()
 ) -> list[DueTask]:
     """Return the tasks that a claim would select if none were locked, without changing rows or waiting for locks."""
-    parameters = _build_parameters(wanted, unknown, FULL_SCAN, limit, limit)
-    return [
-        DueTask(*row) for row in execute(_build_due_statement(alias, has_queue_list=bool(wanted.queues)), parameters)
-    ]
+    statement = _build_due_statement(alias, has_queue_list=bool(wanted.queues))
+    terms = ClaimSettings(UUID(int=0), 0.0, suspects=limit)  # nothing is assigned to this worker
+    return [DueTask(*row) for row in execute(statement, _build_parameters(wanted, terms, unknown, FULL_SCAN, limit))]
 
 
 def _build_parameters(
-    selection: QueueSelection, unknown: Collection[str], view: ClaimView, limit: int, suspects: int
+    selection: QueueSelection, terms: ClaimSettings, unknown: Collection[str], view: ClaimView, limit: int
 ) -> dict[str, Any]:
     return {
+        **terms._asdict(),
+        "lease": terms.lease_seconds,
         "backend": selection.backend,
         "queues": array(list(dict.fromkeys(selection.queues))),  # a queue listed twice would get a double share
         "exclude": array(selection.exclude),
@@ -243,10 +247,7 @@ def _build_parameters(
         "renames": registry.renames_as_json(),
         "limit": limit,
         "lowest": MIN_PRIORITY,
-        "suspects": min(suspects, limit),
-        "suspicion": REPEATED,
-        "sharing": array([]),
-        "max_lost": None,
+        "suspects": min(terms.suspects, limit),
         "since": view.since,
         "places": view.places,
         "horizon": NEAR_SECONDS if view.is_crowded else None,
@@ -471,7 +472,7 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, confirms_start: s
 
 
 @cache
-def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: bool = True) -> str:
+def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: bool) -> str:
     """Build the claim statement. It is based on `Task.objects.ready()`, like the admin and the metrics."""
     statement = _STATEMENT.format(
         **_build_sql_fragments(

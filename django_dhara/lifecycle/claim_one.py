@@ -8,13 +8,19 @@ long; see benchmarks/REASONS.md.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, FrequentStatement, array
-from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, QueueSelection, start_run_sql
+from django_dhara.lifecycle.claim import (
+    FLUSH,
+    IS_OPEN,
+    MUST_NOT_START,
+    Claim,
+    ClaimSettings,
+    QueueSelection,
+    start_run_sql,
+)
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
-from django_dhara.lifecycle.suspicion import REPEATED
 from django_dhara.tasks import registry
 
 #: `coalesce` hides the conditions from the planner, which might otherwise use the index of ready tasks instead of
@@ -52,15 +58,3 @@ def claim_one(
         "durable": durable,
     }
     return [Claim(*row) for row in execute(_CLAIM_ONE, parameters)]
-
-
-class ClaimSettings(NamedTuple):
-    """The worker and settings for a claim. The fields match the arguments of `claim` with the same names."""
-
-    worker: UUID
-    lease_seconds: float
-    suspects: int = 1
-    max_lost: int | None = None
-    suspicion: int = REPEATED
-    #: The functions whose suspects are accepted in any case if they may share a child process, as an SQL array.
-    sharing: str = "{}"

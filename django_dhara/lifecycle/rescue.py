@@ -100,21 +100,16 @@ def check_in_reaper(
         longest_gap: the longest time without contact from any reaper of this backend that does not count as an outage.
         workers: look only at the leases of the workers with these ids.
     """
-    statement = _CHECK_IN.format(abandoned=_any_abandoned_sql(alias, is_narrow=workers is not None))
+    statement = _build_check_in_statement(alias, is_narrow=workers is not None)
     parameters = {"backend": backend, "lease": lease_seconds, "gap": longest_gap, "workers": array(workers or ())}
     [row] = execute(statement, parameters)
     return ReaperCheckIn(*row)
 
 
-def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
-    """Return whether any running task has an expired lease."""
-    return bool(execute(_any_abandoned_sql(alias), {"backend": backend}))
-
-
 @cache
-def _any_abandoned_sql(alias: str, *, is_narrow: bool = False) -> str:
+def _build_check_in_statement(alias: str, *, is_narrow: bool) -> str:
     tasks = _abandoned(is_narrow=is_narrow).filter(backend=text("%(backend)s"))
-    return compile_queryset(tasks.values_list("id"), alias, limit="1")
+    return _CHECK_IN.format(abandoned=compile_queryset(tasks.values_list("id"), alias, limit="1"))
 
 
 def _abandoned(*, is_narrow: bool) -> TaskQuerySet:
@@ -214,12 +209,8 @@ def rescue(
     parameters = {"backend": backend, "max_lost": max_lost, "grace": grace_seconds, "limit": limit, "until": until}
     statement = _build_rescue_statement(alias, is_narrow=workers is not None)
     statement, followers = with_followers(statement, "SELECT id, state FROM rescued")
-    return [
-        RescuedTask(id_, function, queue, State(state))
-        for id_, function, queue, state in execute(
-            statement, parameters | followers | {"workers": array(workers or ())}
-        )
-    ]
+    rows = execute(statement, parameters | followers | {"workers": array(workers or ())})
+    return [RescuedTask(id_, function, queue, State(state)) for id_, function, queue, state in rows]
 
 
 #: Extends expired leases after a database outage. Workers could not renew their leases during the outage, so an expired
@@ -262,7 +253,7 @@ NOT EXISTS (
 
 
 @cache
-def _build_rescue_statement(alias: str, *, is_narrow: bool = False) -> str:
+def _build_rescue_statement(alias: str, *, is_narrow: bool) -> str:
     startup_grace_over = condition(
         "statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)"
     )

@@ -35,19 +35,14 @@ RETURNING task.id, task.lease, CASE WHEN held.at IS NULL THEN 0 ELSE {{seconds_l
 """
 
 
-def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
-    """Record that the functions of these runs are about to be called, and return the runs that may start.
-
-    This is only needed if `Claim.must_record_start` is true. If such a run is lost before its start is recorded, it
-    does not count as an attempt. A task that was canceled since its claim may not start.
-    """
-    return {run for run, seconds in decide_starts(execute, leases, can_expire=False).items() if seconds}
-
-
 def decide_starts(
     execute: Execute, leases: Sequence[tuple[UUID, int]], *, can_expire: bool
 ) -> dict[tuple[UUID, int], float]:
-    """Like `record_starts`, but also refuse the tasks that have expired since their claim, if `can_expire` is true.
+    """Record that the functions of these runs are about to be called.
+
+    This is only needed if `Claim.must_record_start` is true. If such a run is lost before its start is recorded, it
+    does not count as an attempt. A run is refused if its task was canceled since the claim or, with `can_expire`, if
+    the task has expired.
 
     Returns:
         The number of seconds within which each run may start, which is 0 if it is refused. A run is left out if it has

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from django_dhara.database.sql import Execute, FrequentStatement, array
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.lifecycle.claim import CONFIRMS_START, NO_CLAIM, Claim, start_run_sql
-from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, is_acceptable_sql, suspicion_level_sql
 from django_dhara.limits.capacity import KEPT_UNTIL, KEY_ROW, OVERRIDES, TOKENS, Capacities
 from django_dhara.limits.fairness import LATEST_START, LineStarts

@@ -18,8 +18,8 @@ from time import monotonic
 from typing import NamedTuple
 
 from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.lifecycle.claim import Claim, QueueSelection
-from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.limits import rules
 from django_dhara.limits.breaker_tasks import find_probes
 from django_dhara.limits.capacity import Capacities

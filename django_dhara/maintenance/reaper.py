@@ -10,7 +10,7 @@ from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import RescuedTask
-from django_dhara.lifecycle.rescue import find_silent_workers
+from django_dhara.lifecycle.rescue import ReaperCheckIn, check_in_reaper, extend_expired_leases, find_silent_workers
 from django_dhara.maintenance.surveyor import Surveyor
 from django_dhara.worker.service import Service
 
@@ -98,12 +98,12 @@ class Reaper(Service):
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
 
-    def _check_in(self, execute: Execute) -> lifecycle.ReaperCheckIn:
+    def _check_in(self, execute: Execute) -> ReaperCheckIn:
         self._workers, started_at = None, monotonic()
         if survey := self._surveyor.survey:
             self._workers = [*survey.overdue, *find_silent_workers(execute, self._backend, since=self._clear_at)]
         try:
-            return lifecycle.check_in_reaper(
+            return check_in_reaper(
                 execute,
                 self._alias,
                 self._backend,
@@ -119,9 +119,7 @@ class Reaper(Service):
 
     def _renew_expired(self, execute: Execute) -> None:
         started_at = monotonic()
-        while lifecycle.extend_expired_leases(
-            execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds
-        ):
+        while extend_expired_leases(execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds):
             self._last_contact = monotonic()
         self._extensions_end = monotonic() + 2 * self._options.lease_seconds
         if started_at >= self._extend_leases_until:

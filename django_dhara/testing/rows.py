@@ -17,8 +17,7 @@ from django_dhara.flows import waits
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report
-from django_dhara.lifecycle.claim_one import ClaimSettings
+from django_dhara.lifecycle import Claim, ClaimSettings, Ending, QueueSelection, Report
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.capacity import Capacities
@@ -117,10 +116,8 @@ class DatabaseStore:
             self._execute,
             self._database,
             self._selection,
-            worker,
+            ClaimSettings(worker, LEASE_SECONDS),
             limit=1,
-            suspects=1,
-            lease_seconds=LEASE_SECONDS,
             unknown=unknown,
             notes=notes,
         )

@@ -29,6 +29,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Ending, RescuedTask, SettleResult
+from django_dhara.lifecycle.running import get_owned_runs
 from django_dhara.logs.warn import new_warning, warn_after_commit, warn_before_retry
 from django_dhara.run import announcements
 from django_dhara.run.state import Run
@@ -254,9 +255,7 @@ class Settler:
     def requeue_unconfirmed_claims(self, execute: Execute) -> None:
         """Requeue tasks that were assigned to this worker by a claim whose response never arrived."""
         tracked_keys = {run.key for run in self._runs.runs}
-        endings = [
-            Ending(*key, HandedBack(), None) for key in lifecycle.get_owned_runs(execute, self._worker) - tracked_keys
-        ]
+        endings = [Ending(*key, HandedBack(), None) for key in get_owned_runs(execute, self._worker) - tracked_keys]
         if endings:
             log_lines.STRAYS_RETURNED.log(count=len(endings))
             self._store(execute, endings)

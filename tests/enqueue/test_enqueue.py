@@ -65,6 +65,7 @@ from django_dhara.errors import (
     PayloadTooLarge,
     PayloadTypeError,
 )
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.models import Task
 from django_dhara.pruning import old_tasks
 from django_dhara.signals import task_committed
@@ -1009,10 +1010,7 @@ def test_every_way_of_binding_parameters_works(database, settings, options):
     assert all(result.committed for result in [first, again, *many])
     assert Task.objects.using("bound").filter(backend="bound").count() == 21
     claims = lifecycle.claim(
-        *(sql.on("bound"), "bound", lifecycle.QueueSelection("bound"), UUID(int=5)),
-        limit=50,
-        suspects=1,
-        lease_seconds=30,
+        sql.on("bound"), "bound", lifecycle.QueueSelection("bound"), ClaimSettings(UUID(int=5), 30), limit=50
     ).claims
     endings = [lifecycle.Ending(claimed.id, claimed.lease, _done(), 0.1) for claimed in claims]
     settled = lifecycle.settle(sql.on("bound"), UUID(int=5), endings, max_interrupted=5)

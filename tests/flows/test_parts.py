@@ -9,6 +9,7 @@ from django_dhara import batch, cancel, enqueue_many, lifecycle, search
 from django_dhara.compat import task_backends
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.flows import link_tasks, sweep
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.models import Link, Task
 from django_dhara.operate import bulk
 from django_dhara.operate.tasks import change
@@ -54,7 +55,7 @@ def test_a_frozen_run_that_has_added_parts_does_not_block_the_next_one(sessions)
         add(run, echo.bind())
         assert lifecycle.rescue(other.execute, "default", "default", max_lost=9, grace_seconds=0)
         wanted = lifecycle.QueueSelection("default")
-        claimed = lifecycle.claim(other.execute, "default", wanted, UUID(int=2), limit=1, suspects=1, lease_seconds=9)
+        claimed = lifecycle.claim(other.execute, "default", wanted, ClaimSettings(UUID(int=2), 9), limit=1)
         assert [str(each.id) for each in claimed.claims] == [step.id]
 
 

@@ -21,7 +21,8 @@ from django_dhara.checkpoints import write_checkpoint
 from django_dhara.database import sql
 from django_dhara.errors import LeaseLost
 from django_dhara.flows import waits
-from django_dhara.lifecycle import ClaimView, QueueSelection, SettleResult, claim_one
+from django_dhara.lifecycle import ClaimSettings, QueueSelection, SettleResult, claim_one
+from django_dhara.lifecycle.claim import ClaimView
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.lifecycle.rescue import extend_expired_leases
 from django_dhara.lifecycle.running import get_owned_runs
@@ -43,13 +44,13 @@ from django_dhara.tasks.backends import get_dhara_backend
 from tests.app import tasks
 from tests.support import verbs
 from tests.support.rows import OTHER_WORKER, WORKER, a_task, ago, ahead, an_attempt, an_ending
+from tests.support.verbs import record_starts
 
 pytestmark = pytest.mark.thorough
 
 #: PostgreSQL's row locks, the weakest first.
 LOCKS = ("KEY SHARE", "SHARE", "NO KEY UPDATE", "UPDATE")
 LINE = "pdf\n"
-ONE = {"limit": 1, "suspects": 0, "lease_seconds": 60.0}
 _CONTENTS = """SELECT to_jsonb(task), ARRAY(SELECT to_jsonb(step) FROM dhara_step AS step WHERE task_id = task.id)
 FROM dhara_task AS task WHERE id = %(id)s"""
 
@@ -116,11 +117,11 @@ def add_neighbors(task):
 
 def claim(queues, limit, execute, task):
     wanted = QueueSelection(task.backend, queues)
-    lifecycle.claim(execute, "default", wanted, OTHER_WORKER, limit=limit, suspects=1, lease_seconds=60)
+    lifecycle.claim(execute, "default", wanted, ClaimSettings(OTHER_WORKER, 60), limit=limit)
 
 
 def claim_by_id(execute, task):
-    claim_one.claim_one(execute, task.id, QueueSelection(task.backend), claim_one.ClaimSettings(OTHER_WORKER, 60))
+    claim_one.claim_one(execute, task.id, QueueSelection(task.backend), ClaimSettings(OTHER_WORKER, 60))
 
 
 def read_key(execute, task, *, fifo=False, last_scan=None):
@@ -133,7 +134,7 @@ def add_key(task):
 
 def take(execute, task, *, fifo=False, read=None, **positions):
     """Claim one task that has a limit, and return the ids of those that were claimed."""
-    lane, terms = Lane(task.queue, task.function, task.priority), claim_one.ClaimSettings(OTHER_WORKER, 60)
+    lane, terms = Lane(task.queue, task.function, task.priority), ClaimSettings(OTHER_WORKER, 60)
     known = FifoPositions()
     known.save(LINE, positions.pop("position", START))
     read = read or read_key(execute, task, fifo=fifo)
@@ -198,7 +199,7 @@ OPERATIONS = {
     "running": [
         of_lease(verbs.renew),
         of_lease(verbs.report),
-        of_lease(lambda execute, task: lifecycle.record_starts(execute, [(task.id, task.lease)])),
+        of_lease(lambda execute, task: record_starts(execute, [(task.id, task.lease)])),
         of_run(
             lambda execute, task: write_checkpoint(execute, WORKER, task.id, task.lease, "1"),
             waits=True,
@@ -281,13 +282,17 @@ class Checks:
         """A finished task must not count as the next one that is due, whether it is in a known lane or between them."""
         for queue in "mt":
             a_task(backend="earlier", queue=queue)
-        view = lifecycle.claim(self._worker.execute, "default", QueueSelection("earlier"), WORKER, **ONE).view
+        view = lifecycle.claim(
+            self._worker.execute, "default", QueueSelection("earlier"), ClaimSettings(WORKER, 60.0, suspects=0), limit=1
+        ).view
         for queue, priority in ("m", 0), ("m", 5), ("p", 0), ("t", -5), ("z", 0):
             a_task(State.DEAD, queue=queue, priority=priority, run_at=ahead(60))
 
         def due_in(queues, execute, _):
             wanted, known = QueueSelection("default", queues), ClaimView(places=view.places)
-            return lifecycle.claim(execute, "default", wanted, WORKER, view=known, **ONE).due_in
+            return lifecycle.claim(
+                execute, "default", wanted, ClaimSettings(WORKER, 60.0, suspects=0), view=known, limit=1
+            ).due_in
 
         for queues in (), ("m", "p"):
             self._expect_answer(partial(due_in, queues), None, None)

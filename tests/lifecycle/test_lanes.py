@@ -15,8 +15,8 @@ from django.db.models.functions import Now
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.lifecycle import ClaimResult, ClaimView, QueueSelection
-from django_dhara.lifecycle.claim import FULL_SCAN, LATE_SECONDS, MAX_LANES
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
+from django_dhara.lifecycle.claim import FULL_SCAN, LATE_SECONDS, MAX_LANES, ClaimResult, ClaimView
 from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
 from django_dhara.worker import Worker
@@ -39,7 +39,7 @@ ALL = QueueSelection("default")
 
 def look(execute, view=FULL_SCAN, wanted=ALL, limit=10, unknown=()):
     return lifecycle.claim(
-        execute, "default", wanted, WORKER, limit=limit, suspects=1, lease_seconds=60.0, unknown=unknown, view=view
+        execute, "default", wanted, ClaimSettings(WORKER, 60.0), limit=limit, unknown=unknown, view=view
     )
 
 

@@ -14,7 +14,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_dhara import lifecycle
 from django_dhara.database.sql import array, on
-from django_dhara.lifecycle import Ending, QueueSelection, Report, SettleResult
+from django_dhara.lifecycle import ClaimSettings, Ending, QueueSelection, Report, SettleResult
+from django_dhara.lifecycle.rescue import check_in_reaper, extend_expired_leases
 from django_dhara.models import MAX_COUNT, Attempt, Command, Queue, ReaperContact, Task, Worker
 from django_dhara.operate import transitions
 from django_dhara.pruning import old_tasks
@@ -36,7 +37,7 @@ from tests.support.rows import (
 )
 from tests.support.sessions import at_once
 from tests.support.verbs import ALL_VERBS as VERBS
-from tests.support.verbs import DOES_SOMETHING, cancel_task, rescue, revive_task, run_now_task, settle
+from tests.support.verbs import DOES_SOMETHING, cancel_task, record_starts, rescue, revive_task, run_now_task, settle
 
 pytestmark = pytest.mark.postgresql
 
@@ -47,11 +48,16 @@ def run(db):
     return on("default")
 
 
-def claim(execute, wanted="default", *, worker=WORKER, limit=100, suspects=1, **named):
+def claim(execute, wanted="default", *, worker=WORKER, limit=100, suspects=1, max_lost=None, **named):
     """Claim tasks as a worker of one backend would."""
     wanted = QueueSelection(wanted) if isinstance(wanted, str) else wanted
     return lifecycle.claim(
-        execute, "default", wanted, worker, limit=limit, suspects=suspects, lease_seconds=30, **named
+        execute,
+        "default",
+        wanted,
+        ClaimSettings(worker, 30, suspects=suspects, max_lost=max_lost),
+        limit=limit,
+        **named,
     )
 
 
@@ -827,9 +833,9 @@ def test_losing_a_started_run_uses_an_attempt(run):
     claimed = lose(run, task)
     assert claimed.tells_start
     key = (claimed.id, claimed.lease)
-    assert lifecycle.record_starts(run, [key, (claimed.id, claimed.lease + 1)]) == {key}
+    assert record_starts(run, [key, (claimed.id, claimed.lease + 1)]) == {key}
     assert [rescued.state for rescued in rescue(run, task)] == [State.DEAD]
-    assert lifecycle.record_starts(run, [key]) == set()
+    assert record_starts(run, [key]) == set()
 
 
 def test_run_records_its_start_only_if_losing_it_would_kill_the_task(run):
@@ -893,7 +899,7 @@ def test_rescue_statement_does_nothing_after_its_deadline(run):
 
 def test_extending_expired_leases_prevents_their_rescue(run):
     task, live = a_task(State.RUNNING, lease_until=ago(1)), a_task(State.RUNNING, lease_until=ahead(1))
-    assert lifecycle.extend_expired_leases(run, "default", "default", lease_seconds=60.0) == 1
+    assert extend_expired_leases(run, "default", "default", lease_seconds=60.0) == 1
     assert [fresh(each).lease for each in (task, live)] == [task.lease, live.lease]
     [[spared, other]] = run(
         "SELECT (SELECT lease_until > now() + '50 s' FROM dhara_task WHERE id = %(spared)s), "
@@ -913,7 +919,7 @@ def test_nothing_is_rescued_in_the_grace_period_after_a_server_start(run):
 
 def meet(run, backend="default"):
     """Check in as a reaper, and return the remaining grace period in seconds."""
-    return round(lifecycle.check_in_reaper(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
+    return round(check_in_reaper(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
 
 
 def seen(seconds, grace=-60, backend="default"):
@@ -968,7 +974,7 @@ def test_lease_expiry_uses_statement_time_rather_than_transaction_time(run):
     # now() is constant within a transaction, but statement_timestamp() advances.
     task = a_task()
     [claimed] = lifecycle.claim(
-        run, "default", QueueSelection("default"), WORKER, limit=1, suspects=0, lease_seconds=0.001
+        run, "default", QueueSelection("default"), ClaimSettings(WORKER, 0.001, suspects=0), limit=1
     ).claims
     run("SELECT pg_sleep(0.005) IS NULL", {})
     assert [rescued.id for rescued in rescue(run, task)] == [claimed.id]

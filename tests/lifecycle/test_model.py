@@ -25,7 +25,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from django_dhara import cancel, enqueue_many, lifecycle, pause, resume, revive, run_now
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import IdempotencyConflict, KeyCanceled
-from django_dhara.lifecycle import Ending, QueueSelection, Report
+from django_dhara.lifecycle import ClaimSettings, Ending, QueueSelection, Report
 from django_dhara.lifecycle.own_runs import lock_runs_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED
 from django_dhara.models import Task as Row
@@ -198,11 +198,10 @@ class Stories(RuleBasedStateMachine):
         self.claim(worker, (), 1, suspects)
 
     def claim(self, worker, queues, limit, suspects):
-        wanted, options = (
-            QueueSelection("default", queues),
-            {"limit": limit, "suspects": suspects, "lease_seconds": LONG},
-        )
-        claims = lifecycle.claim(self.session.execute, "default", wanted, worker, **options).claims
+        wanted = QueueSelection("default", queues)
+        claims = lifecycle.claim(
+            self.session.execute, "default", wanted, ClaimSettings(worker, LONG, suspects=suspects), limit=limit
+        ).claims
         ids = [claimed.id for claimed in claims]
         assert ids in self.may_claim(queues or QUEUES, limit, suspects)
         answers, expected = self.tell(model.claim, ids, worker, seconds=LONG)

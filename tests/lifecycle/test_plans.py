@@ -19,12 +19,12 @@ from psycopg import sql
 from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
 from django_dhara.flows import copies, links
-from django_dhara.lifecycle import Ending, QueueSelection
+from django_dhara.lifecycle import ClaimSettings, Ending, QueueSelection
 from django_dhara.lifecycle.claim import FULL_SCAN
-from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
+from django_dhara.lifecycle.claim_one import claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.reclaim import reclaim
-from django_dhara.lifecycle.running import record_starts
+from django_dhara.lifecycle.rescue import check_in_reaper
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet, transitions
 from django_dhara.pruning import old_tasks
@@ -40,6 +40,7 @@ from tests.support.plans import (
     without_statistics,  # noqa: F401
 )
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, WORKER
+from tests.support.verbs import record_starts
 
 pytestmark = [pytest.mark.thorough, pytest.mark.postgresql]
 
@@ -94,10 +95,8 @@ def claim(execute, limit, wanted, view=FULL_SCAN):
         execute,
         "default",
         wanted,
-        WORKER,
+        ClaimSettings(WORKER, 60.0),
         limit=limit,
-        suspects=1,
-        lease_seconds=60.0,
         unknown=["a.b", "a.c"],
         view=view,
         notes=ClaimNotes(),
@@ -141,7 +140,7 @@ def sweep(execute):
 
 
 def meet(execute):
-    lifecycle.check_in_reaper(execute, "default", "default", lease_seconds=30.0, longest_gap=10.0)
+    check_in_reaper(execute, "default", "default", lease_seconds=30.0, longest_gap=10.0)
 
 
 def prune(execute):
@@ -297,7 +296,7 @@ def test_partial_scan_skips_dead_index_entries_while_an_old_snapshot_is_held(wit
     claimed = "SET state = 'COMPLETED', finished_at = now()"
     for left in (1000, 0):
         run(f"UPDATE dhara_task {claimed} WHERE state = 'PENDING' AND run_at < now() - make_interval(secs => {left})")
-        haul = lifecycle.claim(on("default"), "default", wanted, WORKER, limit=1, suspects=1, lease_seconds=60.0)
+        haul = lifecycle.claim(on("default"), "default", wanted, ClaimSettings(WORKER, 60.0), limit=1)
         assert len(haul.claims) == bool(left)
         for mode in ("custom", "generic"):
             whole = explain(partial(claim, limit=10, wanted=wanted), mode)

@@ -10,7 +10,7 @@ from django.core.management import call_command
 
 from django_dhara.compat import task_backends
 from django_dhara.database.sql import on
-from django_dhara.lifecycle import ReaperCheckIn
+from django_dhara.lifecycle.rescue import ReaperCheckIn
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.states import State
 from tests.support.rows import a_task, ago, ahead, fresh
@@ -53,7 +53,8 @@ def test_after_a_shortage_expired_leases_are_renewed_for_one_lease_and_then_resc
     monkeypatch.setattr("django_dhara.maintenance.reaper.monotonic", lambda: now)
     reaper = a_reaper(sweep_seconds=0.0)
     monkeypatch.setattr(
-        "django_dhara.lifecycle.check_in_reaper", lambda *args, **kwargs: ReaperCheckIn(time() + 3600, 0.0, True)
+        "django_dhara.maintenance.reaper.check_in_reaper",
+        lambda *args, **kwargs: ReaperCheckIn(time() + 3600, 0.0, True),
     )
     reaper.on_shortage()
     for _ in range(5):

@@ -21,7 +21,7 @@ from django_dhara.worker.settle.reports import Reports
 from tests.support.polling import until
 from tests.support.rows import MAX_LOST, OTHER_WORKER, WORKER, a_task, ahead, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
-from tests.support.verbs import VERBS, claim, settle
+from tests.support.verbs import VERBS, claim, record_starts, settle
 
 REFUSED = SettleResult(None, refused=True)
 
@@ -77,10 +77,10 @@ def test_a_run_that_was_settled_is_not_claimed_again(session, owner, verb):
 
 def test_a_task_with_one_attempt_still_has_to_store_its_start(session):
     task = undone(session, max_attempts=1)
-    assert not lifecycle.record_starts(session.execute, [(task.id, 1)])
+    assert not record_starts(session.execute, [(task.id, 1)])
     assert is_kept(session.execute, task)
     assert fresh(task).attempted_at is None
-    assert lifecycle.record_starts(session.execute, [(task.id, 1)])
+    assert record_starts(session.execute, [(task.id, 1)])
 
 
 @pytest.mark.parametrize("verb", ["claim", "cancel"])

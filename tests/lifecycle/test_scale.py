@@ -90,8 +90,9 @@ class Plan:
 
 
 def claim_ten(explain):
-    wanted, options = QueueSelection("default"), {"limit": 10, "suspects": 1, "lease_seconds": 60.0}
-    return explain(lifecycle.claim, "default", wanted, new_worker_id(), **options)
+    return explain(
+        lifecycle.claim, "default", QueueSelection("default"), lifecycle.ClaimSettings(new_worker_id(), 60.0), limit=10
+    )
 
 
 @contextmanager

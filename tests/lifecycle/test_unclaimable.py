@@ -7,7 +7,7 @@ from django.db.models.functions import Now
 
 from django_dhara import lifecycle
 from django_dhara.database import sql
-from django_dhara.lifecycle import QueueSelection
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
 from django_dhara.lifecycle.claim import LONG_LANE, MAX_IDLE_LANES, NEAR_SECONDS
 from django_dhara.models import Task
 from django_dhara.worker.claim import claim_scope
@@ -41,9 +41,14 @@ class Claimer:
         self.now += after
         [(before,)], view = run(READ), self.scope.next_view(self.demand)
         self.result = lifecycle.claim(
-            sql.on("default"), "default", QueueSelection("default"), WORKER,
-            limit=10, suspects=1, lease_seconds=60.0, unknown=self.unknown, view=view,
-        )  # fmt: skip
+            sql.on("default"),
+            "default",
+            QueueSelection("default"),
+            ClaimSettings(WORKER, 60.0),
+            limit=10,
+            unknown=self.unknown,
+            view=view,
+        )
         self.read = run(READ)[0][0] - before
         self.now += 0.001 + self.read * 1e-4
         self.scope.record_claim(self.demand, self.result)

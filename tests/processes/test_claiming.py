@@ -10,7 +10,8 @@ from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import on
-from django_dhara.lifecycle import ClaimView, QueueSelection
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
+from django_dhara.lifecycle.claim import ClaimView
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.worker.claim.safe_claim import SafeClaimer
@@ -61,7 +62,7 @@ def test_a_task_is_postponed_only_if_reading_it_loses_the_connection_twice(db, l
     options, queues = task_backends["default"].settings, QueueSelection("default")
     claiming = SafeClaimer(WORKER, queues, options)
     claims = lifecycle.claim(
-        execute, "default", queues, WORKER, limit=1, suspects=0, lease_seconds=30, with_contents=False
+        execute, "default", queues, ClaimSettings(WORKER, 30, suspects=0), limit=1, with_contents=False
     ).claims
     limit_claimer = Mock(**{"claim.return_value": claims})
     for _ in range(losses):

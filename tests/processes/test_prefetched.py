@@ -17,6 +17,7 @@ from tests.app import limited
 from tests.app.models import Effect
 from tests.support.polling import for_as_long_as, until
 from tests.support.rows import MAX_INTERRUPTED, WORKER, a_task, ago, ahead, an_ending, fresh
+from tests.support.verbs import record_starts
 
 pytestmark = pytest.mark.thorough
 
@@ -197,4 +198,4 @@ def test_the_start_of_a_canceled_task_is_refused(db, can_expire):
     task = a_task("RUNNING", cancel_requested_at=ago(0), started_at=None, attempted_at=None)
     key = task.id, task.lease
     assert decide_starts(sql.on("default"), [key], can_expire=can_expire) == {key: 0}
-    assert (lifecycle.record_starts(sql.on("default"), [key]), fresh(task).started_at) == (set(), None)
+    assert (record_starts(sql.on("default"), [key]), fresh(task).started_at) == (set(), None)

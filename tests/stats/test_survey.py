@@ -13,6 +13,7 @@ from django.db import connections
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.maintenance import surveyor
 from django_dhara.maintenance.reaper import Reaper
 from django_dhara.models import ReaperContact, Survey, Task, Worker
@@ -219,7 +220,7 @@ def test_a_backlog_in_a_new_lane_is_counted_once_a_worker_has_claimed_from_it(mo
         a_task(queue="new", run_at=ago(5))
     assert current.count_by_status("default", None)[0] == 1
     worker = keeper._worker
-    result = lifecycle.claim(execute, "default", worker.wanted, WORKER, limit=2, suspects=0, lease_seconds=600)
+    result = lifecycle.claim(execute, "default", worker.wanted, ClaimSettings(WORKER, 600, suspects=0), limit=2)
     worker._claims.scope.record_claim(Demand(2, 0, [], frozenset()), result)
     keeper.tick(execute)
     assert (len(result.claims), current.count_by_status("default", None)[0]) == (2, 2)

@@ -14,6 +14,7 @@ from django_dhara import lifecycle, task
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.models import Step, Task
 from django_dhara.run import execution
 from django_dhara.run.state import Run
@@ -54,7 +55,7 @@ def deploy(result, body):
 def claim(execute=here, worker=WORKER, queues=()):
     """Claim the next task, and return its run, or None."""
     backend, wanted = task_backends["default"], lifecycle.QueueSelection("default", queues)
-    for claimed in lifecycle.claim(execute, "default", wanted, worker, limit=1, suspects=1, lease_seconds=60).claims:
+    for claimed in lifecycle.claim(execute, "default", wanted, ClaimSettings(worker, 60), limit=1).claims:
         reporter = SimpleNamespace(reports=[], warn=lambda run, warning: None)
         reporter.progress = lambda run, text: run.reporter.reports.append(text)
         return Run(claimed, worker, type(backend), "default", backend.settings, reporter, lease_ends=inf)

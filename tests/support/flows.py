@@ -5,6 +5,7 @@ from uuid import UUID
 from django_dhara import lifecycle
 from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
+from django_dhara.lifecycle import ClaimSettings
 from django_dhara.operate.tasks import change
 from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL
@@ -24,7 +25,7 @@ def states(*results):
 
 def claim(limit=100):
     wanted = lifecycle.QueueSelection("default")
-    return lifecycle.claim(here, "default", wanted, WORKER, limit=limit, suspects=1, lease_seconds=60).claims
+    return lifecycle.claim(here, "default", wanted, ClaimSettings(WORKER, 60), limit=limit).claims
 
 
 def settle(claims, verb="complete", execute=here):

@@ -4,8 +4,7 @@ import json
 
 from django_dhara import lifecycle
 from django_dhara.database import sql
-from django_dhara.lifecycle import QueueSelection
-from django_dhara.lifecycle.claim_one import ClaimSettings
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
 from django_dhara.limits.claim_planner import LimitClaimer
 from tests.support.rows import WORKER, an_ending
 

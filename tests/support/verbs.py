@@ -13,9 +13,10 @@ from django_dhara import lifecycle
 from django_dhara.enqueue import general as enqueue_module
 from django_dhara.errors import KeyCanceled
 from django_dhara.flows import release
-from django_dhara.lifecycle import QueueSelection, Report, claim_one
+from django_dhara.lifecycle import ClaimSettings, QueueSelection, Report
 from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
+from django_dhara.lifecycle.running import decide_starts
 from django_dhara.limits import breakers
 from django_dhara.limits import claim as take
 from django_dhara.limits.breaker_tasks import Overdue, give_up
@@ -30,8 +31,16 @@ from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES
 
 
 def claim(execute, task, worker=OTHER_WORKER, **named):
-    options = {"limit": 1, "suspects": 1, "lease_seconds": 60.0, **named}
-    return lifecycle.claim(execute, "default", QueueSelection(task.backend), worker, **options).claims
+    terms = {"suspects": 1, "lease_seconds": 60.0} | {
+        key: named.pop(key) for key in ClaimSettings._fields if key in named
+    }
+    wanted = QueueSelection(task.backend)
+    return lifecycle.claim(execute, "default", wanted, ClaimSettings(worker, **terms), **{"limit": 1, **named}).claims
+
+
+def record_starts(execute, leases):
+    """Return the runs that may start."""
+    return {run for run, seconds in decide_starts(execute, leases, can_expire=False).items() if seconds}
 
 
 def settle(verb, execute, task):
@@ -132,7 +141,7 @@ VERBS = {
 def _take(execute, task):
     taker = LimitClaimer(QueueSelection(task.backend), 1)
     taker.scan(execute)
-    return taker.claim(execute, claim_one.ClaimSettings(OTHER_WORKER, 60), 1)
+    return taker.claim(execute, ClaimSettings(OTHER_WORKER, 60), 1)
 
 
 def _give_up(execute, task):

@@ -33,7 +33,7 @@ from django_dhara.compat import (
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError, TaskCanceled, WorkerLost
-from django_dhara.lifecycle import QueueSelection
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
 from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements
@@ -450,7 +450,7 @@ def test_a_running_task_sees_itself_running(db):
 def test_the_row_of_a_running_task_says_what_its_context_says(db):
     result = look.enqueue()
     [claim] = lifecycle.claim(
-        lifecycle_execute(), "default", QueueSelection("default"), WORKER, limit=1, suspects=1, lease_seconds=30
+        lifecycle_execute(), "default", QueueSelection("default"), ClaimSettings(WORKER, 30), limit=1
     ).claims
     result.refresh()
     assert (result.status, result.attempts, result.worker_ids) == (TaskResultStatus.RUNNING, 1, [str(WORKER)])
@@ -563,7 +563,7 @@ def test_a_canceled_task(db):
 def test_a_lost_run_counts_as_an_attempt_with_an_error(db):
     result = add.enqueue(1)
     execute = lifecycle_execute()
-    lifecycle.claim(execute, "default", QueueSelection("default"), WORKER, limit=1, suspects=1, lease_seconds=30)
+    lifecycle.claim(execute, "default", QueueSelection("default"), ClaimSettings(WORKER, 30), limit=1)
     Row.objects.update(lease_until=ago(1))
     lifecycle.rescue(execute, "default", "default", max_lost=3, grace_seconds=0)
     result.refresh()
@@ -906,7 +906,7 @@ def test_arguments_that_json_cannot_hold_are_refused_before_any_sql(db, django_a
 def test_an_old_run_cannot_settle_a_task_that_was_taken_from_it(db):
     result = add.enqueue(1)
     execute = lifecycle_execute()
-    lifecycle.claim(execute, "default", QueueSelection("default"), WORKER, limit=1, suspects=1, lease_seconds=30)
+    lifecycle.claim(execute, "default", QueueSelection("default"), ClaimSettings(WORKER, 30), limit=1)
     late = an_ending(Row.objects.get(), outcome=Completed('"late"'))
     Row.objects.update(lease_until=ago(1))
     lifecycle.rescue(execute, "default", "default", max_lost=3, grace_seconds=0)

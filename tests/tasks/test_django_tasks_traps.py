@@ -18,7 +18,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import TaskResultStatus, task_backends, task_enqueued, task_finished, task_started
 from django_dhara.database import sql
 from django_dhara.errors import PayloadError
-from django_dhara.lifecycle import QueueSelection
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
 from django_dhara.states import Completed, State
@@ -363,7 +363,7 @@ def test_16_the_late_write_of_an_old_run_matches_no_row(db):
     result = add.enqueue(1)
 
     def claim(worker):
-        lifecycle.claim(execute, "default", QueueSelection("default"), worker, limit=1, suspects=1, lease_seconds=30)
+        lifecycle.claim(execute, "default", QueueSelection("default"), ClaimSettings(worker, 30), limit=1)
         return Row.objects.get(id=result.id)
 
     old = an_ending(claim(WORKER), outcome=Completed('"old"'))

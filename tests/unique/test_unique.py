@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_dhara import Limit, Unique, cancel, enqueue_many, lifecycle, revive, task
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
-from django_dhara.lifecycle import QueueSelection, claim
+from django_dhara.lifecycle import ClaimSettings, QueueSelection, claim
 from django_dhara.models import Task
 from django_dhara.operate.tasks import change
 from django_dhara.testing import run_all, run_one
@@ -47,7 +47,7 @@ def count_notes(product):
 def take(execute=None):
     """Claim tasks as a worker would, optionally on another connection."""
     execute = execute or sql.on("default")
-    return claim(execute, "default", QueueSelection("default"), WORKER, limit=100, suspects=1, lease_seconds=60).claims
+    return claim(execute, "default", QueueSelection("default"), ClaimSettings(WORKER, 60), limit=100).claims
 
 
 def test_no_task_is_added_if_an_equal_one_is_waiting(db):

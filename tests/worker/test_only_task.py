@@ -8,8 +8,8 @@ from django.db import connections, transaction
 from django_dhara import enqueue_many
 from django_dhara.compat import task_backends
 from django_dhara.database import notify, sql, tuning
-from django_dhara.lifecycle import QueueSelection
-from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
+from django_dhara.lifecycle import ClaimSettings, QueueSelection
+from django_dhara.lifecycle.claim_one import claim_one
 from django_dhara.models import Queue
 from django_dhara.states import State
 from django_dhara.worker import claims as claim_timing

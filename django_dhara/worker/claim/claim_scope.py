@@ -32,8 +32,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, QueueSelection
-from django_dhara.lifecycle.claim import FULL_SCAN
+from django_dhara.lifecycle import Claim, QueueSelection
+from django_dhara.lifecycle.claim import FULL_SCAN, ClaimResult, ClaimView
 from django_dhara.tasks import registry
 
 if TYPE_CHECKING:

@@ -17,8 +17,9 @@ from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, Ending, QueueSelection
-from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
+from django_dhara.lifecycle import Claim, ClaimSettings, Ending, QueueSelection
+from django_dhara.lifecycle.claim import ClaimResult, ClaimView
+from django_dhara.lifecycle.claim_one import claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.states import HandedBack
@@ -60,14 +61,9 @@ class SafeClaimer:
             execute,
             self._options.database,
             self._queues,
-            self._worker,
-            suspects=demand.suspects,
-            suspicion=demand.suspicion,
-            sharing=demand.sharing,
-            lease_seconds=self._options.lease_seconds,
+            self._get_claim_settings(demand),
             unknown=demand.left_out,
             view=view,
-            max_lost=self._options.max_lost,
             notes=notes,
             durable=self.is_durable,
         )

@@ -6,10 +6,10 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import DueTask, QueueSelection
+from django_dhara.lifecycle import QueueSelection
+from django_dhara.lifecycle.claim import DueTask, get_due_tasks
 
 if TYPE_CHECKING:
     from django_dhara.run.threads.executors import FailCallback
@@ -60,7 +60,7 @@ class Burst:
             return False
         if not self._coordinator.check_exhausted(MAX_WAIT_SECONDS):
             return False
-        due_tasks = lifecycle.get_due_tasks(
+        due_tasks = get_due_tasks(
             execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=self._runs.demand(None).left_out
         )
         self.is_over = not due_tasks

@@ -16,7 +16,7 @@ from typing import Any
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import WorkerCommand
+from django_dhara.lifecycle.claim import WorkerCommand
 from django_dhara.models import Command
 from django_dhara.run.host import stacks
 from django_dhara.worker.runs import ClaimedRuns

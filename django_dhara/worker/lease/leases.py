@@ -12,6 +12,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
+from django_dhara.lifecycle.running import write_heartbeat
 from django_dhara.run.state import Run
 from django_dhara.worker.settle.batch_size import BatchSize
 
@@ -95,7 +96,7 @@ class Leases:
         """Renew the leases in one statement or, if the server is slow, in batches. The earliest expiry goes first."""
         try:
             if self.is_late:
-                lifecycle.write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat
+                write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat
             self._batch_size.for_each_batch(
                 sorted(runs, key=lambda run: run.lease_ends), lambda batch: self._renew_batch(execute, batch)
             )

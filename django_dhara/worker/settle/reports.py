@@ -13,7 +13,7 @@ from django_dhara import lifecycle
 from django_dhara.checkpoints import lease_lost_error
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Report
-from django_dhara.lifecycle.running import decide_starts
+from django_dhara.lifecycle.running import decide_starts, get_owned_runs
 from django_dhara.logs.writer import LogWriter
 from django_dhara.run import interrupts
 from django_dhara.run.state import Run
@@ -138,7 +138,7 @@ class Reports:
     ) -> None:
         """Drop the progress that needs no further write. Progress for a locked row is kept for the next write."""
         unstored_runs = [run for run in progress if not run.lost and run.key not in handled_keys]
-        owned_keys = lifecycle.get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
+        owned_keys = get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
         self.skipped_runs = {run for run in unstored_runs if run.key in owned_keys}
         for run, text in progress.items():
             if self._progress.get(run) == text and run not in self.skipped_runs:
@@ -166,7 +166,7 @@ class Reports:
     ) -> None:
         unstored_runs = [report.run for report in attempted if report.run.key not in stored]
         # If another transaction has the task's row locked, the run still has its lease, and the report is tried again.
-        owned_keys = lifecycle.get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
+        owned_keys = get_owned_runs(execute, unstored_runs[0].worker) if unstored_runs else set()
         for report in attempted:
             if report.run.lost or report.run.key in stored or report.run.key not in owned_keys:
                 queue.remove(report)

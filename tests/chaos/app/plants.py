@@ -147,7 +147,7 @@ def _renewals_from_the_pool():
                 return renew(execute, worker, leases, **options)
             finally:
                 pool.release()
-        return lifecycle.Renewal(set(), set(), True)
+        return lifecycle.running.Renewal(set(), set(), True)
 
     executors.execution.execute, lifecycle.renew = executes, renews
 
@@ -156,15 +156,22 @@ def _lease_by_worker_clock():
     """Compute the end of a lease from the worker's clock instead of the database's."""
     from django_dhara import lifecycle
 
-    def by_own_clock(function):
-        @wraps(function)
-        def claims(execute, *args, lease_seconds, **options):
-            [[now]] = execute("SELECT extract(epoch FROM statement_timestamp())::float8", {})
-            return function(execute, *args, lease_seconds=lease_seconds + time.time() - now, **options)
+    claim, renew = lifecycle.claim, lifecycle.renew
 
-        return claims
+    def skew(execute):
+        [[now]] = execute("SELECT extract(epoch FROM statement_timestamp())::float8", {})
+        return time.time() - now
 
-    lifecycle.claim, lifecycle.renew = by_own_clock(lifecycle.claim), by_own_clock(lifecycle.renew)
+    @wraps(claim)
+    def claims(execute, alias, wanted, terms, **options):
+        terms = terms._replace(lease_seconds=terms.lease_seconds + skew(execute))
+        return claim(execute, alias, wanted, terms, **options)
+
+    @wraps(renew)
+    def renews(execute, *args, lease_seconds):
+        return renew(execute, *args, lease_seconds=lease_seconds + skew(execute))
+
+    lifecycle.claim, lifecycle.renew = claims, renews
 
 
 def _select_then_insert():

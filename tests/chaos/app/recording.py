@@ -87,10 +87,10 @@ def _claiming(claim):
     """Record non-durable claims, because a crash that undoes a claim also undoes its row in the trigger log."""
 
     @wraps(claim)
-    def claims(execute, alias, wanted, worker, *, durable=True, **options):
+    def claims(execute, alias, wanted, terms, *, durable=True, **options):
         began = monotonic()
-        found = claim(execute, alias, wanted, worker, durable=durable, **options)
-        _note_claims(began, worker, found.claims, durable)
+        found = claim(execute, alias, wanted, terms, durable=durable, **options)
+        _note_claims(began, terms.worker, found.claims, durable)
         return found
 
     return claims
