@@ -77,6 +77,11 @@ def short_repr(raw: Any) -> str:
     return text if len(text) <= 80 else f"{text[:60]}... ({len(text)} characters)"
 
 
+def describe_invalid(option: Field[Any], raw: Any, error: ValueError) -> str:
+    """Return the message for an invalid value. It shows the value, unless that may contain a secret."""
+    return f"{error}, not {short_repr(raw)}." if option.repr else f"{error}."
+
+
 def parse_field_value(option: Field[Any], raw: Any) -> Any:
     """Convert a value to the type of the option's default.
 

@@ -114,19 +114,19 @@ class ClaimView(NamedTuple):
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
             scanned from their beginning.
         places: the first pending task of each known lane in the last scan, as JSON.
-        is_crowded: there are many idle lanes, so only those with a task in the next `NEAR_SECONDS` are looked for.
+        skips_idle_lanes: only the lanes with a task in the next `NEAR_SECONDS` are looked for.
         finds_lanes: if False, other lanes are only looked for if one in `places` has a due task.
         skipped: paths of functions whose due tasks the new positions may pass.
     """
 
     since: str = "-infinity"
     places: str = "[]"
-    is_crowded: bool = False
+    skips_idle_lanes: bool = False
     finds_lanes: bool = True
     skipped: Sequence[str] = ()
 
     @property
-    def is_whole(self) -> bool:
+    def is_full_scan(self) -> bool:
         return self.since == "-infinity"
 
     def with_lanes(self, lanes: Iterable[tuple[str, int]]) -> ClaimView:
@@ -135,7 +135,7 @@ class ClaimView(NamedTuple):
         for queue, priority in lanes:
             start = {"queue": queue, "priority": priority, "run_at": self.since, "id": str(UUID(int=0))}
             places.setdefault((queue, priority), start)["seen_at"] = self.since
-        fits = not self.is_whole and len(places) <= MAX_LANES // 2
+        fits = not self.is_full_scan and len(places) <= MAX_LANES // 2
         return self._replace(places=json.dumps(list(places.values()))) if fits else self
 
 
@@ -250,7 +250,7 @@ def _build_parameters(
         "suspects": min(terms.suspects, limit),
         "since": view.since,
         "places": view.places,
-        "horizon": NEAR_SECONDS if view.is_crowded else None,
+        "horizon": NEAR_SECONDS if view.skips_idle_lanes else None,
         "finds_lanes": view.finds_lanes,
         "skipped": array(view.skipped),
     }
@@ -266,7 +266,7 @@ def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None)
     summary = json.loads(summary_json)
     if notes:
         notes.has_lower, notes.has_links = summary["has_lower"], bool(summary["has_links"])
-    view = FULL_SCAN if places is None else ClaimView(since, places, summary["is_crowded"])
+    view = FULL_SCAN if places is None else ClaimView(since, places, summary["skips_idle_lanes"])
     return ClaimResult(
         claims, [_parse_command(*command) for command in summary["commands"] or ()], summary["due_in"], view
     )
@@ -302,8 +302,8 @@ LATE_SECONDS = 0.25
 #: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
 #: `MAX_LANES` lanes, the view drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
-#: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view is
-#: crowded. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
+#: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view
+#: skips them. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
 #: tasks, which would take longer to pass than to look up.
 NEAR_SECONDS, MAX_IDLE_LANES, LONG_LANE = 10.0, 50, 200
 
@@ -400,7 +400,7 @@ _TIMES_UNLESS_DERIVABLE = (
 _CLAIMED = """claimed AS ({start_of_run}),
 latest AS (
     SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start,
-           %(horizon)s::float8 IS NOT NULL OR count(*) > {max_idle_lanes} AS is_crowded
+           %(horizon)s::float8 IS NOT NULL OR count(*) > {max_idle_lanes} AS skips_idle_lanes
     FROM first_pending WHERE run_at > statement_timestamp() + interval '{near_seconds} s'
 ),
 next_place AS (
@@ -409,7 +409,7 @@ next_place AS (
            used.at AS seen_at
     FROM first_pending AS lane, latest, LATERAL (SELECT CASE
         WHEN run_at IS NULL THEN least(seen_at, statement_timestamp())
-        WHEN NOT is_crowded THEN statement_timestamp()
+        WHEN NOT skips_idle_lanes THEN statement_timestamp()
         WHEN %(horizon)s::float8 IS NULL AND EXISTS (
             SELECT FROM dhara_task WHERE {in_ready_index} AND queue = lane.queue AND priority = lane.priority
                                          AND run_at >= lane.run_at
@@ -417,7 +417,7 @@ next_place AS (
         WHEN run_at <= statement_timestamp() + interval '{near_seconds} s' THEN greatest(seen_at, statement_timestamp())
         ELSE seen_at END AS at OFFSET 0) AS used
     WHERE used.at > statement_timestamp()
-                    - make_interval(secs => CASE WHEN is_crowded THEN {near_seconds} ELSE {empty_seconds} END)
+                    - make_interval(secs => CASE WHEN skips_idle_lanes THEN {near_seconds} ELSE {empty_seconds} END)
 )
 SELECT NULL::text, NULL::text, NULL::text, NULL::timestamptz, claimed.* FROM claimed
 UNION ALL
@@ -428,7 +428,7 @@ SELECT jsonb_build_object(
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
     'flush', {flush},
     'has_links', (SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1),
-    'is_crowded', (SELECT is_crowded FROM latest),
+    'skips_idle_lanes', (SELECT skips_idle_lanes FROM latest),
     'due_in', (SELECT least(date_part('epoch', min(run_at) - statement_timestamp()), %(horizon)s::float8)
                FROM first_pending WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),

@@ -1,4 +1,4 @@
-"""Claims that scan from saved positions: which tasks they find, and which they leave to the next full scan."""
+"""Claims that scan from saved positions: which tasks they find, and which they leave to the next rescan."""
 
 import json
 import random
@@ -52,7 +52,7 @@ def ids(haul):
 def test_partial_scan_finds_new_tasks_in_any_lane(execute, wanted, before):
     a_task(**before)
     view = look(execute, wanted=wanted).view
-    assert not view.is_whole
+    assert not view.is_full_scan
     lanes_ = [("a", 9), ("default", 3), ("default", 0), ("b", 0), ("b", -3), ("default", -100)]
     tasks = [a_task(queue=queue, priority=priority, run_at=Now()) for queue, priority in lanes_]
     seen = look(execute, view, wanted)
@@ -170,7 +170,7 @@ def test_claim_that_only_reads_commands_keeps_the_saved_positions(execute):
 
 def test_positions_are_not_saved_for_too_many_lanes(execute):
     fill(MAX_LANES, queue="'q' || n")
-    assert not look(execute).view.is_whole
+    assert not look(execute).view.is_full_scan
     fill(11, queue="'r' || n")
     assert look(execute).view == ClaimView()
 
@@ -202,7 +202,7 @@ EVERYTHING = a_demand("plain", "async", "suspect")
 
 
 def a_haul(*functions, view=FULL_SCAN, age=timedelta(days=365)):
-    """By default, the tasks are so old that only a whole scan would have found them."""
+    """By default, the tasks are so old that only a full scan would have found them."""
     times = {"attempted_at": age, "run_at": timedelta()}
     claims = [SimpleNamespace(function=function, is_suspect=False, **times) for function in functions]
     return ClaimResult(claims, [], None, view)
@@ -220,12 +220,12 @@ def test_pause_between_full_scans_is_proportional_to_their_cost(clock):
     assert mine.next_view() == ClaimView()
     clock[0] += 0.1  # the duration of the scan
     mine.record_claim(EVERYTHING, a_haul("f", view=view))
-    assert mine.full_scan_at == pytest.approx(101.1)
+    assert mine.rescan_at == pytest.approx(101.1)
     assert mine.next_view() == view
     mine.record_claim(EVERYTHING, a_haul(view=view))
     assert not mine.exhausted_kinds
     assert not mine.may_find_tasks(EVERYTHING)
-    assert mine.retry_at == mine.full_scan_at
+    assert mine.retry_at == mine.rescan_at
     clock[0] = 101.2
     assert mine.may_find_tasks(EVERYTHING)
     assert mine.next_view() == ClaimView(places="[1]")
@@ -263,10 +263,10 @@ def test_empty_claim_for_one_kind_of_function_is_repeated_only_once(clock):
     one_sided = a_demand("async", left_out=["p"])
 
     def claim(demand, *functions):
-        is_whole = mine.next_view(demand).is_whole
+        is_full_scan = mine.next_view(demand).is_full_scan
         clock[0] += 0.01
         mine.record_claim(demand, a_haul(*functions, view=view))
-        return is_whole
+        return is_full_scan
 
     assert (claim(EVERYTHING, "p"), claim(one_sided)) == (True, False)
     clock[0] += 1
@@ -285,7 +285,7 @@ def test_full_scans_take_a_tenth_of_the_time_if_functions_are_excluded(clock, em
         clock[0] += 0.01
         for demand in (EVERYTHING, one_sided):
             if demand is EVERYTHING or mine.may_find_tasks(demand):
-                seconds = 0.1 * mine.next_view(demand).is_whole
+                seconds = 0.1 * mine.next_view(demand).is_full_scan
                 clock[0], in_full_scans = clock[0] + seconds, in_full_scans + seconds
                 is_empty = demand is one_sided and number % empty_every == 1
                 mine.record_claim(demand, a_haul(view=view) if is_empty else a_haul("p", view=view))
@@ -304,14 +304,14 @@ class SlowIndex:
         """Claim a task of this age, and return the time from which the claim has scanned."""
         self.clock[0] += 0.05
         view = self.scope.next_view(EVERYTHING)
-        self.clock[0] += self.seconds if view.is_whole or float(view.since) < self.burst_ends else 0.005
+        self.clock[0] += self.seconds if view.is_full_scan or float(view.since) < self.burst_ends else 0.005
         found = a_haul("f", view=ClaimView(str(self.clock[0]), "[1]"), age=timedelta(seconds=age))
-        if age and view.is_whole and not self.has_backlog:
+        if age and view.is_full_scan and not self.has_backlog:
             found.claims[0].run_at -= timedelta(seconds=1)
         self.scope.record_claim(EVERYTHING, found)
         return float(view.since)
 
-    def share_of_whole_scans(self, age=0.0):
+    def share_of_full_scans(self, age=0.0):
         began = self.clock[0]
         return sum(self.seconds for _ in range(20_000) if self.claim(age) == -inf) / (self.clock[0] - began)
 
@@ -319,19 +319,19 @@ class SlowIndex:
 @pytest.mark.parametrize("seconds", [0.02, 0.3])
 def test_slow_scans_from_the_beginning_become_rare_unless_they_find_forgotten_tasks(clock, seconds):
     index = SlowIndex(clock, seconds)
-    assert 0.001 < index.share_of_whole_scans() < 0.003
-    assert 0.06 < index.share_of_whole_scans(age=3600) < 0.1
+    assert 0.001 < index.share_of_full_scans() < 0.003
+    assert 0.06 < index.share_of_full_scans(age=3600) < 0.1
     index.has_backlog = True
-    assert index.share_of_whole_scans(age=3600) < 0.004
+    assert index.share_of_full_scans(age=3600) < 0.004
     index.scope.has_old_snapshot = False
-    assert 0.06 < index.share_of_whole_scans() < 0.1
+    assert 0.06 < index.share_of_full_scans() < 0.1
 
 
 @pytest.mark.parametrize("age", [1, 20, 200, 86_400])
 @pytest.mark.parametrize("offset", [0, 1500, 3000])
 def test_a_late_task_waits_for_the_usual_pause_and_a_very_late_one_for_five_minutes_at_most(clock, age, offset):
     index = SlowIndex(clock, 0.3)
-    index.share_of_whole_scans()
+    index.share_of_full_scans()
     for _ in range(offset):
         index.claim()
     committed_at = clock[0]
@@ -342,26 +342,26 @@ def test_a_late_task_waits_for_the_usual_pause_and_a_very_late_one_for_five_minu
 
 def test_scans_soon_stop_reading_the_dead_entries_of_a_burst(clock):
     index = SlowIndex(clock, 0.2)
-    index.share_of_whole_scans()
+    index.share_of_full_scans()
     index.burst_ends = clock[0] + 10
     while clock[0] < index.burst_ends + 10:
         index.claim()
     assert sum(index.claim() < index.burst_ends for _ in range(500)) <= 1
 
 
-def test_whole_scans_become_rare_only_gradually(clock):
+def test_full_scans_become_rare_only_gradually(clock):
     index = SlowIndex(clock, 0.1)
     index.scope.has_old_snapshot = False
-    index.share_of_whole_scans()
+    index.share_of_full_scans()
     index.scope.has_old_snapshot = True
     times = [clock[0] for _ in range(2000) if index.claim() == -inf]
     pauses = [later - earlier for earlier, later in pairwise(times)]
-    assert pauses[:3] == pytest.approx([4, 16, 64], abs=1.2)  # each also waits for the next full scan
+    assert pauses[:3] == pytest.approx([4, 16, 64], abs=1.2)  # each also waits for the next rescan
 
 
 def test_a_burst_does_not_wait_for_a_rare_scan(clock):
     index = SlowIndex(clock, 0.3)
-    index.share_of_whole_scans()
+    index.share_of_full_scans()
     while index.claim() != -inf:
         pass
     index.scope.end_backoff()

@@ -129,26 +129,26 @@ def test_an_urgent_task_in_an_idle_lane_comes_first(claimer):
     fill(40, priority="0")
     claimer.claim(), claimer.claim()
     urgent = a_task(priority=100, run_at=Now())
-    assert claimer.result.view.is_crowded
+    assert claimer.result.view.skips_idle_lanes
     assert urgent.id in claimer.claim(after=0)
 
 
-def test_a_crowded_view_keeps_only_the_lanes_that_are_long_or_soon_due(claimer):
+def test_a_view_that_skips_idle_lanes_keeps_only_the_lanes_that_are_long_or_soon_due(claimer):
     add_idle_lanes(MAX_IDLE_LANES + 1)
     fill(LONG_LANE + 1, queue="'long'", run_at=TOMORROW)
     claimer.claim()
-    assert (claimer.result.view.is_crowded, claimer.lanes) == (True, {"long"})
+    assert (claimer.result.view.skips_idle_lanes, claimer.lanes) == (True, {"long"})
     claimer.claim()
     assert claimer.result.due_in == NEAR_SECONDS
     a_task(queue="idle 7", run_at=ahead(NEAR_SECONDS - 1))
     claimer.claim(after=0)
     assert claimer.lanes == {"long"}
-    claimer.claim(after=claim_scope.MAX_CROWDED_SECONDS)
+    claimer.claim(after=claim_scope.MAX_IDLE_LANES_SECONDS)
     assert claimer.lanes == {"long", "idle 7"}
     assert claimer.result.due_in < NEAR_SECONDS
     Task.objects.all().delete()
     claimer.claim(after=claim_scope.MAX_BACKOFF_SECONDS)
-    assert not claimer.result.view.is_crowded
+    assert not claimer.result.view.skips_idle_lanes
 
 
 def test_a_worker_starts_the_tasks_of_idle_queues_on_time(world, monkeypatch):

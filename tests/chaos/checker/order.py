@@ -16,7 +16,7 @@ class Wait(NamedTuple):
 def overtaken(e):
     """I12: tasks that have waited for a moment are claimed in order of priority, due time and id.
 
-    A task that was just committed or just became due may be missed until the worker's next full scan. Suspects are
+    A task that was just committed or just became due may be missed until the worker's next rescan. Suspects are
     ordered separately.
     """
     if e.limits.order is None:
