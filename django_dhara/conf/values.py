@@ -32,11 +32,6 @@ def _parse_url(raw: Any) -> str:
     raise ValueError("must be a URL that starts with https:// or http://")
 
 
-def dsn_field() -> Any:
-    """Return a field for a connection string. It may contain a password, so messages do not show its value."""
-    return field(default="", repr=False, metadata={"parse": parse_dsn})
-
-
 def parse_dsn(raw: Any) -> str:
     """Check a connection string. The errors of libpq are left out, because they quote it."""
     if not (dsn := _parse_string(raw)):

@@ -16,8 +16,7 @@ from django_dhara.lifecycle.own_runs import lock_runs_sql
 #: response was lost.
 _IS_FIRST_RUN = "task.started_at IS NOT DISTINCT FROM task.attempted_at"
 _IS_EXPIRED = f"(task.expires_at <= statement_timestamp() AND {_IS_FIRST_RUN}) IS TRUE"
-_NO_EXPIRY = "'infinity'::float8"
-_SECONDS_LEFT = f"""CASE WHEN task.expires_at IS NULL OR NOT {_IS_FIRST_RUN} THEN {_NO_EXPIRY}
+_SECONDS_LEFT = f"""CASE WHEN task.expires_at IS NULL OR NOT {_IS_FIRST_RUN} THEN 'infinity'::float8
     ELSE (extract(epoch FROM task.expires_at) - extract(epoch FROM held.at))::float8 END"""
 _START = f"""/* dhara:start */
 WITH own_run AS MATERIALIZED (
@@ -25,33 +24,28 @@ WITH own_run AS MATERIALIZED (
 ),
 held AS MATERIALIZED (
     SELECT own_run.*, CASE WHEN NOT is_refused THEN statement_timestamp() END AS at
-    FROM {lock_runs_sql("own_run", columns="id, cancel_requested_at IS NOT NULL OR {is_expired} AS is_refused")}
+    FROM {lock_runs_sql("own_run", columns=f"id, cancel_requested_at IS NOT NULL OR {_IS_EXPIRED} AS is_refused")}
 )
 UPDATE dhara_task AS task
 SET attempted_at = held.at,
     started_at = CASE WHEN {_IS_FIRST_RUN} THEN held.at ELSE coalesce(task.started_at, held.at) END
 FROM held WHERE task.id = ANY (ARRAY[held.id]) AND task.lease = held.lease AND task.state = held.state
-RETURNING task.id, task.lease, CASE WHEN held.at IS NULL THEN 0 ELSE {{seconds_left}} END
+RETURNING task.id, task.lease, CASE WHEN held.at IS NULL THEN 0 ELSE {_SECONDS_LEFT} END
 """
 
 
-def decide_starts(
-    execute: Execute, leases: Sequence[tuple[UUID, int]], *, can_expire: bool
-) -> dict[tuple[UUID, int], float]:
+def decide_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> dict[tuple[UUID, int], float]:
     """Record that the functions of these runs are about to be called.
 
     This is only needed if `Claim.must_record_start` is true. If such a run is lost before its start is recorded, it
-    does not count as an attempt. A run is refused if its task was canceled since the claim or, with `can_expire`, if
-    the task has expired.
+    does not count as an attempt. A run is refused if its task was canceled or has expired since the claim.
 
     Returns:
         The number of seconds within which each run may start, which is 0 if it is refused. A run is left out if it has
         lost its lease, or if its row is locked.
     """
     parameters = {"id": [id_ for id_, _ in leases], "lease": [lease for _, lease in leases]}
-    is_expired, seconds_left = (_IS_EXPIRED, _SECONDS_LEFT) if can_expire else ("false", _NO_EXPIRY)
-    rows = execute(_START.format(is_expired=is_expired, seconds_left=seconds_left), parameters)
-    return {(id_, lease): seconds for id_, lease, seconds in rows}
+    return {(id_, lease): seconds for id_, lease, seconds in execute(_START, parameters)}
 
 
 class Renewal(NamedTuple):

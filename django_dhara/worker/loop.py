@@ -28,7 +28,7 @@ from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Sess
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.ids import new_worker_id
 from django_dhara.health.heartbeat_file import HeartbeatFile
-from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
+from django_dhara.lifecycle import QueueSelection, RescuedTask
 from django_dhara.logs import capture
 from django_dhara.run import announcements
 from django_dhara.run.connections import isolation
@@ -144,9 +144,7 @@ class Worker:
             Session(options.database, f"dhara {role} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
             for role in ("worker", "settle")
         )
-        self._settle_thread: SettleThread[SettleResult | Exception] = SettleThread(
-            settle_session, self._waker.wake, self.fail, self._redirect_logs
-        )
+        self._settle_thread = SettleThread(settle_session, self._waker.wake, self.fail, self._redirect_logs)
         self._listening = ListeningSession(options, self.backend.alias, str(self.id))
         self._guard = EnvironmentGuard(
             options.database, self.registration.name, self._session.execute, self._on_environment

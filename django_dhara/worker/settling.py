@@ -40,14 +40,13 @@ from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.settle.batch_size import BatchSize
 from django_dhara.worker.settle.breaker_tracker import BreakerTracker
 from django_dhara.worker.settle.lasting_failures import LastingFailures
-from django_dhara.worker.settle.settle_thread import Job, SettleThread
+from django_dhara.worker.settle.settle_thread import Job, SettleThread, WriteResult
 
 if TYPE_CHECKING:
     from django_dhara.worker.runs import ClaimedRuns
     from django_dhara.worker.settle.held_tasks import Releaser
     from django_dhara.worker.settle.reports import Reports
 
-WriteResult = SettleResult | Exception
 _COMPLETED = SettleResult(State.COMPLETED)
 
 #: While other functions are running, an outcome waits this long so that it can be batched with their outcomes.
@@ -81,7 +80,7 @@ class Settler:
         runs: ClaimedRuns,
         reports: Reports,
         recorder: stats.Recorder,
-        settle_thread: SettleThread[WriteResult],
+        settle_thread: SettleThread,
         options: Options,
         *,
         releaser: Releaser,
@@ -213,7 +212,7 @@ class Settler:
             message = "The database refused the result, or took too long to store it."
             self._reports.logs.warnings.add(ending.id, new_warning(WarningKind.RESULT_LOST, message))
 
-    def _write_in_thread(self, job: Job[WriteResult], runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
+    def _write_in_thread(self, job: Job, runs: list[Run], execute: Execute) -> Iterator[WriteResult]:
         ended_ids = []
         for run, result in zip(runs, job(execute), strict=True):
             if isinstance(result, SettleResult) and result.state in FINAL:

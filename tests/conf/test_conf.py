@@ -81,11 +81,11 @@ def test_each_kind_of_option_is_in_the_tables_above():
     assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, *CHOICES, *others]) == sorted(conf.OPTIONS)
 
 
-def test_flags_win_over_the_environment_over_options_over_defaults():
+def test_the_environment_wins_over_options_over_defaults():
     given = {"CONCURRENCY": 2, "MAX_LOST": 2, "MAX_ATTEMPTS": 2}
     environ = {"DHARA_MAX_LOST": "3", "DHARA_MAX_ATTEMPTS": "3", "DHARA_NOTIFY": "off"}
-    options = conf.read_options("default", given, environ, max_attempts=4, max_prefetch=None)
-    assert (options.concurrency, options.max_lost, options.max_attempts) == (2, 3, 4)
+    options = conf.read_options("default", given, environ)
+    assert (options.concurrency, options.max_lost, options.max_attempts) == (2, 3, 3)
     assert (options.notify, options.max_prefetch) == (False, conf.Options().max_prefetch)
 
 
@@ -120,7 +120,6 @@ def test_the_source_that_wins_is_the_one_that_is_named():
     assert next(conf.find_problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "x"})).where == (
         "environment variable DHARA_MAX_LOST"
     )
-    assert next(conf.find_problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "2"}, max_lost=0)).where == "--max-lost"
 
 
 def test_reading_raises_with_the_path_of_the_first_mistake():

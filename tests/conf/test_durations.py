@@ -9,6 +9,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 from uuid import uuid4
@@ -193,8 +194,10 @@ def test_exactly_the_settings_in_seconds_take_a_timedelta(option):
     if option.name.endswith("_seconds"):
         assert conf.parse_field_value(option, timedelta(seconds=45)) == 45
     else:
+        is_project = option.name in project.KEYS
+        parse = partial(conf.parse_field_value, option) if is_project else partial(conf.parse, option.name)
         with pytest.raises(ValueError, match="must be"):
-            (project._parse_value if option.name in project.KEYS else conf.parse)(option.name, timedelta(seconds=45))
+            parse(timedelta(seconds=45))
 
 
 @pytest.mark.parametrize("option", ["run_after", "expires"])

@@ -110,16 +110,16 @@ def test_a_start_whose_response_was_lost_is_refused_once_the_task_has_expired(db
     execute, task = sql.on("default"), a_task("RUNNING", expires_at=ahead(60), started_at=None, attempted_at=None)
     key = task.id, task.lease
     for _ in range(2):
-        assert 0 < decide_starts(execute, [key], can_expire=True)[key] <= 60
+        assert 0 < decide_starts(execute, [key])[key] <= 60
     expire(task.id)
-    assert decide_starts(execute, [key], can_expire=True) == {key: 0}
+    assert decide_starts(execute, [key]) == {key: 0}
     lifecycle.settle(execute, WORKER, [an_ending(task, "hand back", seconds=None)], max_interrupted=MAX_INTERRUPTED)
     assert (fresh(task).state, fresh(task).started_at) == ("PENDING", None)
 
 
 def test_a_retry_may_start_after_the_expiry(db):
     task = a_task("RUNNING", expires_at=ago(1), started_at=ago(60), attempted_at=None)
-    assert decide_starts(sql.on("default"), [(task.id, task.lease)], can_expire=True) == {(task.id, task.lease): inf}
+    assert decide_starts(sql.on("default"), [(task.id, task.lease)]) == {(task.id, task.lease): inf}
 
 
 def test_a_start_that_cannot_be_recorded_costs_no_attempt(prefetch, finish, database, tmp_path, other_session):
@@ -193,9 +193,8 @@ def test_a_start_pauses_before_it_tries_a_locked_row_again(transactional_db, oth
     assert began < reports.due_at < inf
 
 
-@pytest.mark.parametrize("can_expire", [False, True])
-def test_the_start_of_a_canceled_task_is_refused(db, can_expire):
+def test_the_start_of_a_canceled_task_is_refused(db):
     task = a_task("RUNNING", cancel_requested_at=ago(0), started_at=None, attempted_at=None)
     key = task.id, task.lease
-    assert decide_starts(sql.on("default"), [key], can_expire=can_expire) == {key: 0}
+    assert decide_starts(sql.on("default"), [key]) == {key: 0}
     assert (record_starts(sql.on("default"), [key]), fresh(task).started_at) == (set(), None)

@@ -40,7 +40,7 @@ def claim(execute, task, worker=OTHER_WORKER, **named):
 
 def record_starts(execute, leases):
     """Return the runs that may start."""
-    return {run for run, seconds in decide_starts(execute, leases, can_expire=False).items() if seconds}
+    return {run for run, seconds in decide_starts(execute, leases).items() if seconds}
 
 
 def settle(verb, execute, task):

@@ -115,7 +115,7 @@ class ClaimScope:
         #: Whether the last claim skipped idle lanes, and when to read every lane again.
         self._skipped_idle_lanes, self._recount_at = False, 0.0
         #: Whether the positions may have passed tasks of unknown functions.
-        self._has_skipped = False
+        self._has_passed_unknown = False
         #: The `run_at` of the first task that the last claim returned.
         self._last_run_at: datetime | None = None
         #: When to check again for each kind of task (see `Demand`) that a claim did not find. After a partial scan,
@@ -135,7 +135,7 @@ class ClaimScope:
             for lane in json.loads(lanes)
             if lane["backend"] == wanted.backend and (not wanted.queues or lane["queue"] in wanted.queues)
         )
-        places = [] if self._has_skipped else json.loads(self._view.places)
+        places = [] if self._has_passed_unknown else json.loads(self._view.places)
         return [place | {"backend": wanted.backend} for place in places]
 
     def expect_new_tasks(self) -> None:
@@ -149,7 +149,7 @@ class ClaimScope:
         """Return the part of the index that the next claim should scan.
 
         If a claim that excludes functions finds nothing, it is repeated until it has made a rescan. So its second
-        try is always one. Otherwise, the more frequent claims for all functions could take every rescan.
+        try is always a rescan. Otherwise, the more frequent claims for all functions could take every rescan.
         """
         self._claimed_at, view = monotonic(), self._view
         if demand and demand.unknown:
@@ -186,7 +186,7 @@ class ClaimScope:
         if self._was_rescan:
             passes_many = bool(demand.unknown) and pause > SLOW_SCAN_SECONDS * PAUSE_RATIO
             self._record_rescan(result, pause, now, may_back_off=self.has_old_snapshot or passes_many)
-        self._has_skipped = bool(demand.unknown) or (self._has_skipped and not self._was_full_scan)
+        self._has_passed_unknown = bool(demand.unknown) or (self._has_passed_unknown and not self._was_full_scan)
         self._last_run_at = result.claims[0].run_at if result.claims else None
         for kind in _get_claimed_kinds(result.claims) | self._get_retried_kinds(demand):
             self._empty_until.pop(kind, None)

@@ -148,8 +148,7 @@ class Reports:
         if starts := list(self._starts):
             leases = [report.run.key for report in starts if not report.run.lost]
             sent = monotonic()
-            can_expire = any(each.run.claim.confirms_start for each in starts)
-            decisions = decide_starts(execute, leases, can_expire=can_expire)
+            decisions = decide_starts(execute, leases)
             for report in starts:
                 report.run.expires = sent + decisions.get(report.run.key, inf)
                 if decisions.get(report.run.key) == 0:  # the run is handed back, and its task is then canceled

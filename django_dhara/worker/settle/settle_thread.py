@@ -14,14 +14,16 @@ from contextlib import AbstractContextManager, nullcontext
 from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import SettleResult
 from django_dhara.run.threads.executors import FailCallback, start_thread
 
-T = TypeVar("T")
-Job = Callable[[Execute], Iterable[T]]
+#: The result for one run, or the error that kept its outcome from being stored.
+WriteResult = SettleResult | Exception
+Job = Callable[[Execute], Iterable[WriteResult]]
 
 #: If no second session can be opened, the control loop writes all outcomes itself for this many seconds.
 SESSION_RETRY_SECONDS = 5.0
@@ -29,17 +31,17 @@ SESSION_RETRY_SECONDS = 5.0
 MAX_JOBS = 2
 
 
-class JobResult(NamedTuple, Generic[T]):
+class JobResult(NamedTuple):
     """The results of a job (`answers`), and the error that ended the job, if any.
 
     If there are no results and no error, the thread could not open a session for the job.
     """
 
-    answers: list[T]
+    answers: list[WriteResult]
     error: BaseException | None
 
 
-class SettleThread(Generic[T]):
+class SettleThread:
     """A thread that runs jobs one at a time on its own database session.
 
     Args:
@@ -57,9 +59,9 @@ class SettleThread(Generic[T]):
         redirect_logs: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self.session, self._wake, self._fail, self._redirect_logs = session, wake, fail, redirect_logs
-        self._jobs: SimpleQueue[Job[T] | None] = SimpleQueue()
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._thread: Thread | None = None
-        self._done: deque[JobResult[T]] = deque()
+        self._done: deque[JobResult] = deque()
         self._without_session_until = 0.0
         self._pending = 0
 
@@ -73,14 +75,14 @@ class SettleThread(Generic[T]):
         """Whether there is a finished job that `take()` has not returned yet."""
         return bool(self._done)
 
-    def start(self, job: Job[T]) -> None:
+    def start(self, job: Job) -> None:
         """Add a job. It is called with the session's `execute`, and may yield results before it fails."""
         self._pending += 1
         self._jobs.put(job)
         if self._thread is None:
             self._thread = start_thread("dhara-settle", self._run_thread, self._fail)
 
-    def take(self) -> JobResult[T]:
+    def take(self) -> JobResult:
         """Remove and return the oldest finished job."""
         self._pending -= 1
         return self._done.popleft()
@@ -98,7 +100,7 @@ class SettleThread(Generic[T]):
 
     def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:
-            results: list[T] = []
+            results: list[WriteResult] = []
             failure: BaseException | None = None
             try:
                 if self._try_open_session():
