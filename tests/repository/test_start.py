@@ -29,7 +29,7 @@ AT_START = {
     "unique workers",
     "tasks": "after arguments backends backoff calls celery_checks celery_hints definition discovery instances "
     "options parameters registry results routing scopes shards static_types",
-    "telemetry": "counters floods log_lines log_receivers optimizations task_warnings tracing",
+    "telemetry": "counters floods log_events log_lines log_receivers optimizations task_warnings tracing",
 }
 #: Packages that import their own modules, although they are not loaded at the start. Only one thread imports them.
 SINGLE_THREADED = ("contrib.", "doctor", "management.", "testing")
