@@ -90,6 +90,11 @@ def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, dat
     assert other.lives
 
 
+def test_a_flag_wins_over_the_environment(crew, database):
+    worker = crew.start("--concurrency", "3", DHARA_CONCURRENCY=2)
+    assert Worker.objects.get(id=crew.id_of(worker)).concurrency == 3
+
+
 def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database, tmp_path):
     worker = crew.start("--concurrency", "1", DHARA_POLL_SECONDS=NEVER)
     task = database.add("hold", "held", str(tmp_path / "go"))
