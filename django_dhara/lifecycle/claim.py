@@ -472,7 +472,7 @@ def start_run_sql(*, with_contents: bool, times: str = _TIMES, confirms_start: s
 
 
 @cache
-def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: bool) -> str:
+def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: bool = True) -> str:
     """Build the claim statement. It is based on `Task.objects.ready()`, like the admin and the metrics."""
     statement = _STATEMENT.format(
         **_build_sql_fragments(

@@ -253,7 +253,7 @@ NOT EXISTS (
 
 
 @cache
-def _build_rescue_statement(alias: str, *, is_narrow: bool) -> str:
+def _build_rescue_statement(alias: str, *, is_narrow: bool = False) -> str:
     startup_grace_over = condition(
         "statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)"
     )

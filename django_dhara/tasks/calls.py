@@ -1,10 +1,10 @@
-"""Provides `enqueue_many()`, and functions that validate the calls, task ids and keys passed by user code."""
+"""Provides `enqueue_many()`, and functions that validate the calls and keys passed by user code."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django_dhara.compat import DjangoTask, TaskResultDoesNotExist
@@ -16,11 +16,8 @@ from django_dhara.tasks import registry, scopes, shards
 from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import Backend, backend_of
 from django_dhara.tasks.definition import Call, Task
+from django_dhara.tasks.results import R, TaskResult
 from django_dhara.tasks.routing import on_shard, route
-from django_dhara.tasks.static_types import R
-
-if TYPE_CHECKING:
-    from django_dhara.tasks.results import TaskResult
 
 
 @blocking()
@@ -93,19 +90,6 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
     return [replace(call, task=copies[id(call.task)]) for call in calls]
 
 
-def to_task_id(task: object) -> UUID:
-    """Return the UUID of a task, given either its result or its id."""
-    task_id = getattr(task, "id", task)
-    if isinstance(task_id, UUID):
-        return task_id
-    if not isinstance(task_id, str):
-        raise TypeError(f"expected a task id or the result of enqueue(), not {type(task_id).__name__}.")
-    try:
-        return UUID(task_id)
-    except ValueError:
-        raise TaskResultDoesNotExist(task_id) from None
-
-
 def resolve_key(task: Any, key: object, alias: str, place: str) -> tuple[Any, str]:
     """Given a function and an idempotency key, return the task's id and backend. Otherwise, return `task` and `alias`.
 
@@ -147,6 +131,4 @@ def find_in_backend(backend: Backend, task: DjangoTask, key: str) -> UUID | None
     """Return the id of the function's task that has this idempotency key in the caller's scope."""
     if scopes.SEPARATOR in key:  # it would name another scope
         return None
-    names, scope = registry.names_of(task), scopes.caller_scope(task, backend.settings)
-    # A subclass may override the method without the parameter `scope`.
-    return backend.find_by_key(names, key, scope) if scope else backend.find_by_key(names, key)
+    return backend.find_by_key(registry.names_of(task), key, scopes.caller_scope(task, backend.settings))

@@ -47,7 +47,7 @@ def test_a_stopping_worker_sleeps_only_while_the_settle_thread_is_writing(worker
     monkeypatch.setattr(loop, "monotonic", lambda: 0.0)
     worker._session, worker._leases, worker.registration, worker._waker._select = Mock(), Mock(), Mock(), Mock()
     worker._runs = Mock(endings=["an outcome"])
-    worker._settler = Mock(has_finished_job=has_finished, due_at=Mock(return_value=inf))
+    worker._settler, worker._settle_thread = Mock(due_at=Mock(return_value=inf)), Mock(has_finished_job=has_finished)
     worker._settler.process_finished_job.side_effect = process_finished_job
     worker._settle_remaining(Mock())
     assert worker._waker._select.call_count == (0 if has_finished else 1)
