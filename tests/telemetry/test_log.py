@@ -103,8 +103,8 @@ def test_the_text_of_an_event_takes_its_fields(event, caplog):
 def test_a_record_has_its_event_and_its_fields(db, caplog):
     caplog.set_level(logging.DEBUG, "django_dhara")
     tasks.fail.enqueue()
-    run_all(raise_errors=False)
-    [record] = [record for record in caplog.records if getattr(record, "dhara_event", "") == "run.failed"]
+    run_all(raise_errors=False)  # the retry runs too if its random delay is very short
+    record = next(record for record in caplog.records if getattr(record, "dhara_event", "") == "run.failed")
     assert (record.name, record.levelname) == ("django_dhara", "INFO")
     assert (record.dhara_function, record.dhara_queue, record.dhara_attempt) == ("tests.app.tasks.fail", "default", 1)
     assert (record.dhara_outcome, record.dhara_state) == ("fail", "PENDING")
