@@ -32,11 +32,6 @@ def _parse_url(raw: Any) -> str:
     raise ValueError("must be a URL that starts with https:// or http://")
 
 
-def dsn_field() -> Any:
-    """Return a field for a connection string. It may contain a password, so messages do not show its value."""
-    return field(default="", repr=False, metadata={"parse": parse_dsn})
-
-
 def parse_dsn(raw: Any) -> str:
     """Check a connection string. The errors of libpq are left out, because they quote it."""
     if not (dsn := _parse_string(raw)):
@@ -75,6 +70,11 @@ def short_repr(raw: Any) -> str:
     except ValueError:
         return f"a number of {raw.bit_length()} bits"
     return text if len(text) <= 80 else f"{text[:60]}... ({len(text)} characters)"
+
+
+def describe_invalid(option: Field[Any], raw: Any, error: ValueError) -> str:
+    """Return the message for an invalid value. It shows the value, unless that may contain a secret."""
+    return f"{error}, not {short_repr(raw)}." if option.repr else f"{error}."
 
 
 def parse_field_value(option: Field[Any], raw: Any) -> Any:

@@ -15,7 +15,7 @@ from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker
 from django_dhara.run.host import forks, hangup, output
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_lines import Event
+from django_dhara.telemetry.log_events import Event
 from django_dhara.worker import Worker
 
 

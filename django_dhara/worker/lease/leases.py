@@ -12,6 +12,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
+from django_dhara.lifecycle.running import write_heartbeat
 from django_dhara.run.state import Run
 from django_dhara.worker.settle.batch_size import BatchSize
 
@@ -81,7 +82,7 @@ class Leases:
         for run, ending in endings.items():
             # Invalidate the outcome of a refused run, because a new claim of its task could reuse the lease number.
             if run.key in refused_keys:
-                self._runs.replace_ending(run, ending._replace(lease=NO_LEASE))
+                endings[run] = ending._replace(lease=NO_LEASE)
 
     def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
         # Skip runs that have already ended. Their renewal may have been refused only because they were settled by a
@@ -92,11 +93,10 @@ class Leases:
                 self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
-        """Renew the leases in one statement or, if the server is slow, in batches that start with the earliest
-        expiry."""
+        """Renew the leases in one statement or, if the server is slow, in batches. The earliest expiry goes first."""
         try:
             if self.is_late:
-                lifecycle.write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat
+                write_heartbeat(execute, self._worker)  # reapers allow extra time after a heartbeat
             self._batch_size.for_each_batch(
                 sorted(runs, key=lambda run: run.lease_ends), lambda batch: self._renew_batch(execute, batch)
             )
