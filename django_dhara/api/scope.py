@@ -12,7 +12,7 @@ from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
 from django_dhara.conf import project
-from django_dhara.database import tuning
+from django_dhara.database import sql, tuning
 from django_dhara.encoding.payload import plain
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.backends import dhara_backends
@@ -53,7 +53,7 @@ def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> N
         raise Problem("invalid", "A parameter takes only one value. Send a request for each value.", errors=repeated)
 
 
-def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[object]:
+def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[sql.Execute]:
     """Return a transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
     return tuning.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 

@@ -114,19 +114,19 @@ class ClaimView(NamedTuple):
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
             scanned from their beginning.
         places: the first pending task of each known lane in the last scan, as JSON.
-        is_crowded: there are many idle lanes, so only those with a task in the next `NEAR_SECONDS` are looked for.
+        skips_idle_lanes: only the lanes with a task in the next `NEAR_SECONDS` are looked for.
         finds_lanes: if False, other lanes are only looked for if one in `places` has a due task.
         skipped: paths of functions whose due tasks the new positions may pass.
     """
 
     since: str = "-infinity"
     places: str = "[]"
-    is_crowded: bool = False
+    skips_idle_lanes: bool = False
     finds_lanes: bool = True
     skipped: Sequence[str] = ()
 
     @property
-    def is_whole(self) -> bool:
+    def is_full_scan(self) -> bool:
         return self.since == "-infinity"
 
     def with_lanes(self, lanes: Iterable[tuple[str, int]]) -> ClaimView:
@@ -135,7 +135,7 @@ class ClaimView(NamedTuple):
         for queue, priority in lanes:
             start = {"queue": queue, "priority": priority, "run_at": self.since, "id": str(UUID(int=0))}
             places.setdefault((queue, priority), start)["seen_at"] = self.since
-        fits = not self.is_whole and len(places) <= MAX_LANES // 2
+        fits = not self.is_full_scan and len(places) <= MAX_LANES // 2
         return self._replace(places=json.dumps(list(places.values()))) if fits else self
 
 
@@ -145,13 +145,13 @@ FULL_SCAN = ClaimView()
 class ClaimResult(NamedTuple):
     """The result of a claim.
 
-    `claims` are the claimed tasks, in the order in which to start them. `orders` are the commands for this worker.
+    `claims` are the claimed tasks, in the order in which to start them. `commands` are addressed to this worker.
     `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim, so
     that this claim can skip the part of the index that had no pending tasks.
     """
 
     claims: list[Claim]
-    orders: list[WorkerCommand]
+    commands: list[WorkerCommand]
     due_in: float | None
     view: ClaimView
 
@@ -168,49 +168,52 @@ class QueueSelection:
         return (not self.queues or queue in self.queues) and queue not in self.exclude
 
 
+class ClaimSettings(NamedTuple):
+    """The worker that claims, and the terms that apply to all of its claim statements."""
+
+    worker: UUID
+    lease_seconds: float
+    #: The maximum number of suspects (tasks that may have crashed a worker) to claim.
+    suspects: int = 1
+    #: The number of lost runs that makes a task DEAD. It must be None unless the worker calls `decide_starts` for the
+    #: claims whose `must_record_start` is true.
+    max_lost: int | None = None
+    #: The highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
+    suspicion: int = REPEATED
+    #: The functions whose suspects are accepted in any case if they may share a child process, as an SQL array.
+    sharing: str = "{}"
+
+
 def claim(
     execute: Execute,
     alias: str,
     wanted: QueueSelection,
-    worker: UUID,
+    terms: ClaimSettings,
     *,
     limit: int,
-    suspects: int,
-    lease_seconds: float,
     unknown: Collection[str] = (),
     view: ClaimView = FULL_SCAN,
     with_contents: bool = True,
-    max_lost: int | None = None,
     notes: ClaimNotes | None = None,
     durable: bool = True,
-    suspicion: int = REPEATED,
-    sharing: Collection[str] = (),
 ) -> ClaimResult:
     """Claim at most `limit` ready tasks for a worker, mark them as running, and read the worker's commands.
 
     Args:
         limit: if 0, only the commands are read.
-        suspects: the maximum number of suspects (tasks that may have crashed a worker) to claim.
-        lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
             of claimed tasks. `worker/claim/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
-        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `decide_starts`
-            for the claims whose `must_record_start` is true.
         notes: passes information about held tasks in and out, and is updated in place.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
-        suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
-        sharing: paths of functions whose suspects are accepted in any case if they may share a child process.
     """
-    parameters = _build_parameters(wanted, unknown, view, limit, suspects)
     statement = _build_claim_statement(alias, has_queue_list=bool(wanted.queues), with_contents=with_contents)
-    parameters |= {"durable": durable, "suspicion": suspicion, "sharing": array(list(sharing))}
+    parameters = _build_parameters(wanted, terms, unknown, view, limit) | {"durable": durable}
     if notes:
         parameters["lowest"] = notes.lowest_priority
-    rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
-    result = _parse_claim_rows(rows, notes)
+    result = _parse_claim_rows(execute(statement, parameters), notes)
     return result if limit else result._replace(view=view)
 
 
@@ -226,16 +229,17 @@ def get_due_tasks(
     execute: Execute, alias: str, wanted: QueueSelection, *, limit: int, unknown: Collection[str] = ()
 ) -> list[DueTask]:
     """Return the tasks that a claim would select if none were locked, without changing rows or waiting for locks."""
-    parameters = _build_parameters(wanted, unknown, FULL_SCAN, limit, limit)
-    return [
-        DueTask(*row) for row in execute(_build_due_statement(alias, has_queue_list=bool(wanted.queues)), parameters)
-    ]
+    statement = _build_due_statement(alias, has_queue_list=bool(wanted.queues))
+    terms = ClaimSettings(UUID(int=0), 0.0, suspects=limit)  # nothing is assigned to this worker
+    return [DueTask(*row) for row in execute(statement, _build_parameters(wanted, terms, unknown, FULL_SCAN, limit))]
 
 
 def _build_parameters(
-    selection: QueueSelection, unknown: Collection[str], view: ClaimView, limit: int, suspects: int
+    selection: QueueSelection, terms: ClaimSettings, unknown: Collection[str], view: ClaimView, limit: int
 ) -> dict[str, Any]:
     return {
+        **terms._asdict(),
+        "lease": terms.lease_seconds,
         "backend": selection.backend,
         "queues": array(list(dict.fromkeys(selection.queues))),  # a queue listed twice would get a double share
         "exclude": array(selection.exclude),
@@ -243,13 +247,10 @@ def _build_parameters(
         "renames": registry.renames_as_json(),
         "limit": limit,
         "lowest": MIN_PRIORITY,
-        "suspects": min(suspects, limit),
-        "suspicion": REPEATED,
-        "sharing": array([]),
-        "max_lost": None,
+        "suspects": min(terms.suspects, limit),
         "since": view.since,
         "places": view.places,
-        "horizon": NEAR_SECONDS if view.is_crowded else None,
+        "horizon": NEAR_SECONDS if view.skips_idle_lanes else None,
         "finds_lanes": view.finds_lanes,
         "skipped": array(view.skipped),
     }
@@ -265,7 +266,7 @@ def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None)
     summary = json.loads(summary_json)
     if notes:
         notes.has_lower, notes.has_links = summary["has_lower"], bool(summary["has_links"])
-    view = FULL_SCAN if places is None else ClaimView(since, places, summary["is_crowded"])
+    view = FULL_SCAN if places is None else ClaimView(since, places, summary["skips_idle_lanes"])
     return ClaimResult(
         claims, [_parse_command(*command) for command in summary["commands"] or ()], summary["due_in"], view
     )
@@ -301,8 +302,8 @@ LATE_SECONDS = 0.25
 #: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
 #: `MAX_LANES` lanes, the view drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
-#: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view is
-#: crowded. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
+#: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view
+#: skips them. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
 #: tasks, which would take longer to pass than to look up.
 NEAR_SECONDS, MAX_IDLE_LANES, LONG_LANE = 10.0, 50, 200
 
@@ -399,7 +400,7 @@ _TIMES_UNLESS_DERIVABLE = (
 _CLAIMED = """claimed AS ({start_of_run}),
 latest AS (
     SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start,
-           %(horizon)s::float8 IS NOT NULL OR count(*) > {max_idle_lanes} AS is_crowded
+           %(horizon)s::float8 IS NOT NULL OR count(*) > {max_idle_lanes} AS skips_idle_lanes
     FROM first_pending WHERE run_at > statement_timestamp() + interval '{near_seconds} s'
 ),
 next_place AS (
@@ -408,7 +409,7 @@ next_place AS (
            used.at AS seen_at
     FROM first_pending AS lane, latest, LATERAL (SELECT CASE
         WHEN run_at IS NULL THEN least(seen_at, statement_timestamp())
-        WHEN NOT is_crowded THEN statement_timestamp()
+        WHEN NOT skips_idle_lanes THEN statement_timestamp()
         WHEN %(horizon)s::float8 IS NULL AND EXISTS (
             SELECT FROM dhara_task WHERE {in_ready_index} AND queue = lane.queue AND priority = lane.priority
                                          AND run_at >= lane.run_at
@@ -416,7 +417,7 @@ next_place AS (
         WHEN run_at <= statement_timestamp() + interval '{near_seconds} s' THEN greatest(seen_at, statement_timestamp())
         ELSE seen_at END AS at OFFSET 0) AS used
     WHERE used.at > statement_timestamp()
-                    - make_interval(secs => CASE WHEN is_crowded THEN {near_seconds} ELSE {empty_seconds} END)
+                    - make_interval(secs => CASE WHEN skips_idle_lanes THEN {near_seconds} ELSE {empty_seconds} END)
 )
 SELECT NULL::text, NULL::text, NULL::text, NULL::timestamptz, claimed.* FROM claimed
 UNION ALL
@@ -427,7 +428,7 @@ SELECT jsonb_build_object(
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
     'flush', {flush},
     'has_links', (SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1),
-    'is_crowded', (SELECT is_crowded FROM latest),
+    'skips_idle_lanes', (SELECT skips_idle_lanes FROM latest),
     'due_in', (SELECT least(date_part('epoch', min(run_at) - statement_timestamp()), %(horizon)s::float8)
                FROM first_pending WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),

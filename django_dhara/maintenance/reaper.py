@@ -10,11 +10,12 @@ from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import RescuedTask
-from django_dhara.lifecycle.rescue import find_silent_workers
+from django_dhara.lifecycle.rescue import ReaperCheckIn, check_in_reaper, extend_expired_leases, find_silent_workers
 from django_dhara.maintenance.surveyor import Surveyor
+from django_dhara.worker.service import Service
 
 
-class Reaper:
+class Reaper(Service):
     """Rescues running tasks whose leases have expired.
 
     An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers probably
@@ -45,7 +46,6 @@ class Reaper:
         on_rescued: Callable[[list[RescuedTask]], None] = lambda _: None,
         surveyor: Surveyor | None = None,
     ) -> None:
-        self.due_at, self.is_waiting = 0.0, False
         self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, on_rescued
         self._surveyor = surveyor or Surveyor(options)
         #: The workers whose leases are looked at, or None for all.
@@ -98,12 +98,12 @@ class Reaper:
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
 
-    def _check_in(self, execute: Execute) -> lifecycle.ReaperCheckIn:
+    def _check_in(self, execute: Execute) -> ReaperCheckIn:
         self._workers, started_at = None, monotonic()
         if survey := self._surveyor.survey:
             self._workers = [*survey.overdue, *find_silent_workers(execute, self._backend, since=self._clear_at)]
         try:
-            return lifecycle.check_in_reaper(
+            return check_in_reaper(
                 execute,
                 self._alias,
                 self._backend,
@@ -117,14 +117,9 @@ class Reaper:
     def on_shortage(self) -> None:
         self._extend_leases_until = monotonic() + self._options.lease_seconds
 
-    def finish(self, execute: Execute) -> None:
-        """Do nothing. Reapers in other processes will continue the work."""
-
     def _renew_expired(self, execute: Execute) -> None:
         started_at = monotonic()
-        while lifecycle.extend_expired_leases(
-            execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds
-        ):
+        while extend_expired_leases(execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds):
             self._last_contact = monotonic()
         self._extensions_end = monotonic() + 2 * self._options.lease_seconds
         if started_at >= self._extend_leases_until:
