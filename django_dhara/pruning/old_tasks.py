@@ -17,28 +17,6 @@ from django_dhara.pruning.retention import IS_PAST_KEEP, count_unneeded, keep_se
 from django_dhara.states import State
 
 
-def prune(
-    execute: Execute,
-    alias: str,
-    backend: str,
-    state: State,
-    *,
-    older_than: float,
-    keyed_older_than: float,
-    limit: int = 1000,
-) -> int:
-    """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, and return the count.
-
-    Tasks that other tasks still need are kept, and are discarded if they are DEAD, as in `delete_all`. If a task has
-    the `keep` option, that period must have passed too. Tasks with a shorter `keep` are deleted by `retention.py`.
-
-    Args:
-        keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
-    """
-    ages: dict[str, Any] = {"older_than": older_than, "keyed_older_than": keyed_older_than}
-    return len(prune_batch(execute, alias, backend, state, **ages, limit=limit).deleted)
-
-
 def prune_batch(
     execute: Execute,
     alias: str,
@@ -51,9 +29,13 @@ def prune_batch(
     since: float = -inf,
     among: list[str] | None = None,
 ) -> RemovalResult:
-    """Like `prune`, but return the full result instead of a count. The oldest tasks are pruned first.
+    """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, the oldest first.
+
+    Tasks that other tasks still need are kept, and are discarded if they are DEAD, as in `delete_all`. If a task has
+    the `keep` option, that period must have passed too. Tasks with a shorter `keep` are deleted by `retention.py`.
 
     Args:
+        keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
         since: Unix time in seconds. Tasks that ended before it are left out.
         among: consider only the tasks with these ids.
     """

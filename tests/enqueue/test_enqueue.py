@@ -67,7 +67,6 @@ from django_dhara.errors import (
 )
 from django_dhara.lifecycle import ClaimSettings
 from django_dhara.models import Task
-from django_dhara.pruning import old_tasks
 from django_dhara.signals import task_committed
 from django_dhara.states import State
 from django_dhara.tasks import task
@@ -77,6 +76,7 @@ from tests.app.limited import sync
 from tests.app.models import Note
 from tests.app.tasks import add
 from tests.support.polling import TIMEOUT, until
+from tests.support.pruning import prune_old
 from tests.support.rows import a_task, ago, an_attempt, fresh
 from tests.support.sessions import wait
 from tests.support.verbs import cancel_task, look_then_insert
@@ -591,7 +591,7 @@ def test_a_key_is_free_again_once_its_task_is_pruned(db):
     with pytest.raises(KeyCanceled):
         keyed("k").enqueue(1)
     Task.objects.update(finished_at=ago(100))
-    old_tasks.prune(sql.on("default"), "default", "default", State.CANCELED, older_than=1, keyed_older_than=1)
+    prune_old(sql.on("default"), "default", "default", State.CANCELED, older_than=1, keyed_older_than=1)
     again = keyed("k").enqueue(1)
     assert (again.id == first.id, again.duplicate) == (False, False)
 

@@ -15,13 +15,13 @@ from django_dhara.flows.advance import Advance
 from django_dhara.flows.release import _RELEASE, release
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
-from django_dhara.pruning import old_tasks
 from django_dhara.states import EXPIRED, NOT_NEEDED
 from django_dhara.testing import run_all, run_one
 from tests.app.limited import sync
 from tests.app.models import Note
 from tests.app.steps import charge, echo, find_nothing, grow, report, total, wait_for_itself
 from tests.support.flows import claim, do, end, here, now, prune, settle, states
+from tests.support.pruning import prune_old
 from tests.support.rows import ago
 from tests.support.sessions import wait
 
@@ -247,7 +247,7 @@ def test_nothing_that_an_open_transaction_waits_for_is_deleted(sessions):
     cancel(earlier), do("delete", earlier)
     with transaction.atomic():
         last = echo.using(after=members).enqueue()
-        assert old_tasks.prune(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
+        assert prune_old(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
         sweep.sweep_all(other.execute)
     assert last.waits_for() == "1 of 12 done"
 

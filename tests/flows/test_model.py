@@ -25,13 +25,13 @@ from django_dhara.flows.advance import Advance
 from django_dhara.limits import claim as take
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
-from django_dhara.pruning import old_tasks
 from django_dhara.states import DISCARDED, CalledOff, Failed, State
 from tests.app.limited import sync
 from tests.app.steps import echo
 from tests.support.effort import times
 from tests.support.flows import claim
 from tests.support.limits import taken
+from tests.support.pruning import prune_old
 from tests.support.rows import BOOM, OUTCOMES, WORKER, ago, an_ending
 
 pytestmark = pytest.mark.django_db
@@ -317,7 +317,7 @@ class World:
     def prune(self, state=None, limit=3):
         state = State(state or self.draw.choice(sorted(ENDED)))
         ages = {"older_than": 0, "keyed_older_than": 0}
-        self.seen["prune"] += old_tasks.prune(here, "default", "default", state, limit=limit, **ages)
+        self.seen["prune"] += prune_old(here, "default", "default", state, limit=limit, **ages)
         self.forget()
 
     def forget(self):

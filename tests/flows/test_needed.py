@@ -12,26 +12,27 @@ from django_dhara.compat import task_backends
 from django_dhara.flows import links, sweep
 from django_dhara.maintenance.pruner import Pruner
 from django_dhara.models import Link, Task
+from django_dhara.operate import flows as flow_operations
 from django_dhara.operate import transitions
 from django_dhara.operate.tasks import change
-from django_dhara.pruning import old_tasks
 from django_dhara.states import DISCARDED, FINAL
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all, run_one
 from tests.app.steps import charge, echo, report
 from tests.support.flows import claim, do, end, here, now, prune, settle, states
 from tests.support.needed import WAYS, by_command, every_way, exists
+from tests.support.pruning import prune_old
 from tests.support.sessions import wait
 
 pytestmark = [pytest.mark.thorough, pytest.mark.oldest, pytest.mark.django_db]
 
 
 def prune_by(session, state="COMPLETED"):
-    return old_tasks.prune(session.execute, "default", "default", state, older_than=0, keyed_older_than=0)
+    return prune_old(session.execute, "default", "default", state, older_than=0, keyed_older_than=0)
 
 
 def prune_completed(result):
-    old_tasks.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
+    prune_old(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
 
 
 @pytest.fixture
@@ -162,7 +163,7 @@ def test_the_pruner_sees_an_enqueue_that_commits_after_its_snapshot(sessions, st
 
     ages = {"older_than": 0, "keyed_older_than": 0}
     with watcher.gate():
-        pruning = pruner.start(lambda _: old_tasks.prune(execute, "default", "default", "COMPLETED", **ages))
+        pruning = pruner.start(lambda _: prune_old(execute, "default", "default", "COMPLETED", **ages))
         assert not wait(pruning, pruner, watcher)
         echo.enqueue(label)
     assert (pruning.result(), run_one().return_value) == (0, "label")
@@ -184,16 +185,16 @@ def test_a_flow_is_not_deleted_while_a_task_that_waits_for_it_is_being_enqueued(
 
 
 def test_a_flow_is_not_deleted_if_a_task_joins_one_of_its_sets_after_it_was_read(callers, monkeypatch):
-    [other], unlink = callers(1), Flow._unlink
+    [other], unlink = callers(1), flow_operations._unlink
     members = enqueue_many([charge.bind()] * 12)
     closing = echo.using(after=members, when="ended").enqueue()
     run_all(raise_errors=False)
 
-    def join_then_unlink(flow, nodes):
+    def join_then_unlink(database, nodes):
         other.start(echo.using(after=members).enqueue).result()
-        return unlink(flow, nodes)
+        return unlink(database, nodes)
 
-    monkeypatch.setattr(Flow, "_unlink", join_then_unlink)
+    monkeypatch.setattr(flow_operations, "_unlink", join_then_unlink)
     with pytest.raises(ValueError, match="still depends on it"):
         closing.flow.delete()
     assert (run_all(), closing.flow.counts()["HELD"]) == ([], 1)

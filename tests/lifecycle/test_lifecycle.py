@@ -20,6 +20,7 @@ from django_dhara.models import MAX_COUNT, Attempt, Command, Queue, ReaperContac
 from django_dhara.operate import transitions
 from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL, REVIVABLE, TRANSITIONS, Completed, Failed, HandedBack, State
+from tests.support.pruning import prune_old
 from tests.support.rows import (
     BOOM,
     MAX_INTERRUPTED,
@@ -1011,7 +1012,7 @@ def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
     for task in (old, young, *others):
         an_attempt(task)
         an_attempt(task, number=2)
-    assert old_tasks.prune(run, "default", "default", state, older_than=50, keyed_older_than=0) == 1
+    assert prune_old(run, "default", "default", state, older_than=50, keyed_older_than=0) == 1
     left = {young.id, *(task.id for task in others)}
     assert set(Task.objects.values_list("id", flat=True)) == left
     assert set(Attempt.objects.values_list("task_id", flat=True)) == left
@@ -1020,21 +1021,21 @@ def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
 def test_tasks_with_an_idempotency_key_use_the_longer_retention(run):
     keyed = a_task(State.COMPLETED, finished_at=ago(100), idempotency_key="k")
     a_task(State.COMPLETED, finished_at=ago(100))
-    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=200) == 1
+    assert prune_old(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=200) == 1
     assert fresh(keyed)
-    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=150, keyed_older_than=0) == 0
-    assert old_tasks.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=60) == 1
+    assert prune_old(run, "default", "default", State.COMPLETED, older_than=150, keyed_older_than=0) == 0
+    assert prune_old(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=60) == 1
 
 
 def test_pruning_takes_the_oldest_first_and_at_most_its_limit(run):
     tasks = [a_task(State.DEAD, finished_at=ago(100 - n)) for n in range(10)]
-    assert old_tasks.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1, limit=4) == 4
+    assert prune_old(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1, limit=4) == 4
     assert set(Task.objects.values_list("id", flat=True)) == {task.id for task in tasks[4:]}
 
 
 def test_pruning_leaves_other_backends_alone(run):
     a_task(State.DEAD, finished_at=ago(100), backend="other")
-    assert old_tasks.prune(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1) == 0
+    assert prune_old(run, "default", "default", State.DEAD, older_than=1, keyed_older_than=1) == 0
 
 
 # ------------------------------------------------------------------------------------------------------- the whole
@@ -1062,7 +1063,7 @@ def test_full_lifecycle_works_on_a_worker_session(sessions):
     assert [order.verb for order in claim(run, limit=0).commands] == ["CANCEL"]
     assert settle("fail", run, fresh(task)) == SettleResult(State.CANCELED)
     assert Attempt.objects.filter(task_id=task.id).count() == 4
-    assert old_tasks.prune(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1
+    assert prune_old(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1
     assert everything()[:2] == [[], []]
 
 

@@ -36,6 +36,7 @@ from tests.app.tasks import add
 from tests.support import model
 from tests.support.collisions import STARTS
 from tests.support.effort import examples, times
+from tests.support.pruning import prune_old
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, read
 from tests.support.verbs import PLAIN_ARROWS, PURE, told
 
@@ -296,7 +297,7 @@ class Stories(RuleBasedStateMachine):
     def prune(self, state, age, keyed_age):
         answers, expected = self.tell(model.prune, self.tasks, state, age=age, keyed_age=keyed_age)
         options = {"older_than": age, "keyed_older_than": keyed_age}
-        assert old_tasks.prune(self.session.execute, "default", "default", state, **options) == sum(answers)
+        assert prune_old(self.session.execute, "default", "default", state, **options) == sum(answers)
         self.expect(expected)
 
     # ------------------------------------------------------------------------------------------------ what people do

@@ -27,7 +27,6 @@ from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.lifecycle.rescue import check_in_reaper
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet, transitions
-from django_dhara.pruning import old_tasks
 from django_dhara.states import Completed, HandedBack, State
 from django_dhara.tasks import registry
 from tests.app.tasks import add
@@ -39,6 +38,7 @@ from tests.support.plans import (
     run,
     without_statistics,  # noqa: F401
 )
+from tests.support.pruning import prune_old
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, WORKER
 from tests.support.verbs import record_starts
 
@@ -144,7 +144,7 @@ def meet(execute):
 
 
 def prune(execute):
-    old_tasks.prune(execute, "default", "default", State.COMPLETED, older_than=60.0, keyed_older_than=60.0, limit=500)
+    prune_old(execute, "default", "default", State.COMPLETED, older_than=60.0, keyed_older_than=60.0, limit=500)
 
 
 def in_bulk(verb, state, execute):

@@ -20,11 +20,11 @@ from django_dhara.encoding.ids import new_worker_id
 from django_dhara.lifecycle import QueueSelection
 from django_dhara.maintenance.pruner import Pruner, get_retention_periods
 from django_dhara.models import Attempt, Command, Minute, Task
-from django_dhara.pruning import old_tasks
 from django_dhara.states import State
 from django_dhara.worker import Worker
 from django_dhara.worker.claims import ClaimCoordinator
 from tests.support.polling import TIMEOUT, until
+from tests.support.pruning import prune_old
 from tests.support.rows import a_task, an_attempt
 from tests.support.verbs import cancel_task, claim
 
@@ -154,7 +154,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     claims = ThreadPoolExecutor(1).submit(claim_on)
     batches = []
     what = {"older_than": 0.0, "keyed_older_than": 0.0, "limit": Pruner.BATCH}
-    while count := old_tasks.prune(pruning.execute, "default", "default", State.COMPLETED, **what):
+    while count := prune_old(pruning.execute, "default", "default", State.COMPLETED, **what):
         batches.append(count)
     ended.set()
     claims.result(TIMEOUT)

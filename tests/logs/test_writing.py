@@ -21,7 +21,7 @@ from django_dhara.logs import capture, store, writer
 from django_dhara.mail.tasks import send_email
 from django_dhara.maintenance import pruner
 from django_dhara.models import RunLog, Task
-from django_dhara.pruning import old_tasks, retention
+from django_dhara.pruning import retention
 from django_dhara.run import interrupts
 from django_dhara.run.state import Run
 from django_dhara.states import Completed, Error, Failed, Snoozed, State
@@ -29,6 +29,7 @@ from django_dhara.telemetry.task_log import Line
 from django_dhara.worker.settle.reports import Reports
 from tests.app.listed_commands import rehearse
 from tests.support.logs import a_log, logged
+from tests.support.pruning import prune_old
 from tests.support.rows import OUTCOMES, WORKER, a_task, ago, fresh
 from tests.support.verbs import VERBS, claim
 
@@ -322,7 +323,7 @@ def test_a_write_does_not_wait_for_a_transaction_that_is_deleting_the_log(sessio
 
 
 def prune(task):
-    old_tasks.prune(here, "default", "default", State.COMPLETED, older_than=60, keyed_older_than=60, limit=10)
+    prune_old(here, "default", "default", State.COMPLETED, older_than=60, keyed_older_than=60, limit=10)
 
 
 def erase(task):

@@ -26,13 +26,14 @@ from django_dhara.encoding import seals
 from django_dhara.mail import backend as email_backend
 from django_dhara.models import Task as Row
 from django_dhara.operate import transitions
-from django_dhara.pruning import old_tasks, retention
+from django_dhara.pruning import retention
 from django_dhara.signals import attempt_failed
 from django_dhara.states import State
 from django_dhara.testing import run_all, run_one
 from tests.app.models import Note
 from tests.support.durable_runs import ascripted, enqueue, here
 from tests.support.mail import send
+from tests.support.pruning import prune_old
 
 SEND = "django_dhara.mail.tasks.send_email"
 mails = Row.objects.filter(function=SEND)
@@ -337,7 +338,7 @@ def test_the_mail_of_a_coroutine_is_not_repeated(smtp):
 
 
 def prune(backend="default"):
-    old_tasks.prune(here, "default", backend, State.COMPLETED, older_than=0, keyed_older_than=0)
+    prune_old(here, "default", backend, State.COMPLETED, older_than=0, keyed_older_than=0)
     for section in retention.keep_sections(backend, State.COMPLETED, older_than=0, keyed_older_than=0):
         retention.prune_batch(here, section, limit=10)
 
@@ -372,7 +373,7 @@ def test_a_mail_is_erased_at_once_but_kept_until_its_sender_has_completed(smtp, 
 def test_an_expired_mail_is_pruned_although_its_sender_can_be_revived(smtp):
     fails_after(lambda context: send(), attempts=1)
     mails.update(state="CANCELED", reason="It expired before it could start.")
-    old_tasks.prune(here, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0)
+    prune_old(here, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0)
     assert not mails.exists()
 
 

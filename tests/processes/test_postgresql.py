@@ -7,10 +7,10 @@ import psycopg
 import pytest
 
 from django_dhara import lifecycle
-from django_dhara.pruning import old_tasks
 from django_dhara.states import State
 from tests.support.polling import NEVER, for_as_long_as, until
 from tests.support.processes import Database
+from tests.support.pruning import prune_old
 
 pytestmark = pytest.mark.thorough
 
@@ -45,7 +45,7 @@ def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
 
         done = 0
         for _ in range(number // 50):
-            done += old_tasks.prune(
+            done += prune_old(
                 execute, "default", "default", State.COMPLETED, older_than=0.0, keyed_older_than=0.0, limit=50
             )
             done += len(lifecycle.rescue(execute, "default", "default", max_lost=9, grace_seconds=0.0, limit=50))

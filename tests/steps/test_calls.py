@@ -27,7 +27,7 @@ from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.flows import sweep
 from django_dhara.lifecycle.expire import expire
 from django_dhara.models import Link, Step, Task
-from django_dhara.pruning import cleanup, old_tasks, retention
+from django_dhara.pruning import cleanup, retention
 from django_dhara.tasks import registry
 from django_dhara.testing import run_all
 from tests.app.tasks import add
@@ -47,6 +47,7 @@ from tests.support.durable_runs import (
     work,
 )
 from tests.support.flows import do, prune
+from tests.support.pruning import prune_old
 
 pytestmark = pytest.mark.usefixtures("db")
 LATER = add.using(run_after=3600)
@@ -128,7 +129,7 @@ def test_reviving_the_flow_repairs_a_failure_that_ended_the_caller(depth):
 
 
 def prune_completed():
-    return old_tasks.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
+    return prune_old(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
 
 
 def test_the_caller_waits_for_subtasks():

@@ -7,8 +7,8 @@ from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
 from django_dhara.lifecycle import ClaimSettings
 from django_dhara.operate.tasks import change
-from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL
+from tests.support.pruning import prune_old
 from tests.support.rows import WORKER, an_ending
 
 here = sql.on("default")
@@ -43,4 +43,4 @@ def do(verb, *results):
 
 
 def prune():
-    return sum(old_tasks.prune(here, "default", "default", state, older_than=0, keyed_older_than=0) for state in FINAL)
+    return sum(prune_old(here, "default", "default", state, older_than=0, keyed_older_than=0) for state in FINAL)

@@ -23,10 +23,10 @@ from django_dhara.limits.breaker_tasks import Overdue, give_up
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
 from django_dhara.operate import transitions
-from django_dhara.pruning import old_tasks
 from django_dhara.states import FINAL, QUEUED, TRANSITIONS, CalledOff, State
 from tests.app.tasks import add
 from tests.support import model
+from tests.support.pruning import prune_old
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, an_ending
 
 
@@ -61,7 +61,7 @@ def report(execute, task):
 
 
 def prune(execute, task):
-    return old_tasks.prune(execute, "default", task.backend, _pruned(task), older_than=0.0, keyed_older_than=0.0)
+    return prune_old(execute, "default", task.backend, _pruned(task), older_than=0.0, keyed_older_than=0.0)
 
 
 def _pruned(task):
