@@ -7,7 +7,6 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
-from django_dhara import cron, every
 from django_dhara.access import redaction
 from django_dhara.access.stored_call import has_placeholder
 from django_dhara.api import enqueue, schedule_schemas, serializers
@@ -20,7 +19,7 @@ from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
 from django_dhara.schedules.define import Definition, build_definition
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
-from django_dhara.tasks.recurrence import Recurrence
+from django_dhara.tasks.recurrence import Recurrence, cron, every
 from django_dhara.tasks.sensitive import restore_secrets
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from uuid import UUID
 
 from django.dispatch import Signal
@@ -54,5 +54,6 @@ def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
 
 
 def announce_all(signal: Signal, database: str, ids: Sequence[UUID]) -> None:
+    get_sender = cache(sender_for)
     for row, result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
-        send_signal(signal, sender_for(row.backend), task_result=result)
+        send_signal(signal, get_sender(row.backend), task_result=result)

@@ -12,6 +12,7 @@ from django_dhara.steps.records import display_name
 #: An error names at most this many missed steps, and as many differences.
 MAX_SHOWN = 10
 
+# `change_messages.py` reads these sentences, and those of `Difference`, from stored errors. Do not reword them.
 MISSED = "It has not reached these steps of earlier runs, and nothing has undone them:"
 SKIPPED = "These steps are stored from earlier runs, but it has not reached them:"
 MORE_MISSED = " and others"

@@ -108,7 +108,7 @@ def get_dhara_backend(alias: str) -> DatabaseBackend:
 
 
 def sender_for(alias: str) -> type[DatabaseBackend] | None:
-    """Return the sender of signals about a stored task: the class of its backend, if this project has that backend."""
+    """Return the sender of signals about a stored task: the class of its backend, or else of this project's first."""
     classes = {backend.alias: type(backend) for backend in dhara_backends()}
     return classes.get(alias) or next(iter(classes.values()), None)
 

@@ -393,7 +393,7 @@ def test_an_old_django_without_the_backport_gets_an_install_hint(monkeypatch):
 
 
 @pytest.mark.parametrize("path", [BACKEND, "django_dhara.shards.ShardedBackend"])
-def test_a_backend_from_the_backports_handler_is_not_checked_twice(settings, path):
+def test_only_the_app_reports_a_mistake_in_a_backends_options(settings, path):
     """The backport calls `check()` of a second set of backends, so only the app may report a mistake."""
     settings.TASKS = {"default": {"BACKEND": path, "OPTIONS": {"CONCURRENCY": 0}}}
     assert len(list(checks.check_backends())) == 1

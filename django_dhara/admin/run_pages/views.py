@@ -14,7 +14,6 @@ from django.db.models.functions import Cast, Coalesce
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from django_dhara import enqueue_many
 from django_dhara.access.chosen_rows import Chooser
 from django_dhara.access.starts import may_start
 from django_dhara.access.stored_call import StoredCall
@@ -45,6 +44,7 @@ from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call, hooks, parameters, registry, routing
 from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.calls import enqueue_many
 
 
 class RunAdmin(ReadOnlyAdmin):
