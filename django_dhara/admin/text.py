@@ -130,7 +130,7 @@ def alert(kind: str, text: str) -> SafeString:
 
 
 def with_note(text: str, note: str) -> SafeString:
-    """Return a text, followed by a note that stands back."""
+    """Return a text, followed by a note in a muted color."""
     return format_html('{} <span class="dhara-quiet">{}</span>', text, note)
 
 

@@ -161,7 +161,7 @@ class DatabaseContext:
 
 
 class BackendContext:
-    """Gives checks access to one backend's waiting tasks and workers.
+    """Gives checks access to one backend's options and workers.
 
     The `case` argument is the `DatabaseContext` of the backend's database.
     """

@@ -7,11 +7,11 @@ command that helps. A problem is reported if an id has its kind, its level and i
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from itertools import islice
 from typing import Any
 
 from django_dhara.doctor.context import BackendContext, DatabaseContext
@@ -26,8 +26,10 @@ from django_dhara.stats.problems.facts import Facts
 from django_dhara.stats.problems.functions import find_failures
 from django_dhara.stats.problems.servers import describe_snapshot
 
-#: The maximum number of findings from one of the overview's checks, and of old snapshots of each kind.
+#: The maximum number of findings with one id, the largest first, and of old snapshots of each kind.
 MAX_FINDINGS, MAX_SNAPSHOTS = 100, 3
+#: The kinds whose explanation is only true if a worker serves the queue.
+_BLAMES_WORKERS = ("behind", "function_missing", "line_behind", "limit_unknown")
 
 _SEVERITIES = {CRITICAL: Severity.ERROR, "warning": Severity.WARNING, "notice": Severity.INFO}
 _START_WORKER = "manage.py dhara_worker --backend {backend}"
@@ -63,7 +65,7 @@ TYPES = (
     ),
     FindingType(
         "dhara.D071", Severity.WARNING, "A worker is late or lost",
-        "Other workers take over its tasks, and its runs count as lost. The doctor reports it for an hour.",
+        "Other workers take over its tasks, and its runs count as lost. The worker is reported for an hour.",
         "A common cause is that the kernel killed it for lack of memory. On {host}:\n"
         "journalctl -u 'dhara-worker@*'\n"
         "dmesg | grep -i oom\n"
@@ -75,7 +77,7 @@ TYPES = (
         "dhara.D076", Severity.ERROR, "A worker is unhealthy",
         "Its new database connections may be refused or read-only, or the database may not have been adopted. "
         "Otherwise its child processes cannot start, because an import fails or is stuck.",
-        "If a child process is stuck, check on {host} what it is doing:\npy-spy dump --pid PID", kinds=("unhealthy",),
+        "If a child process on {host} is stuck, check what it is doing:\npy-spy dump --pid PID", kinds=("unhealthy",),
     ),
     FindingType(
         "dhara.D081", Severity.ERROR, "Tasks are waiting in a queue that no worker serves",
@@ -98,12 +100,12 @@ TYPES = (
         "manage.py dhara_reaper --backend {backend} --once", kinds=("not_rescued",),
     ),
     FindingType(
-        "dhara.D088", Severity.ERROR, "A function is mostly failing",
+        "dhara.D088", Severity.ERROR, "At least half of a function's runs are failing",
         "The function's tasks are delayed, and are marked DEAD once they run out of attempts.",
         _PAUSE_FUNCTION, kinds=("failing",),
     ),
     FindingType(
-        "dhara.D089", Severity.WARNING, "A function is often failing",
+        "dhara.D089", Severity.WARNING, "At least 10% of a function's runs are failing",
         "The function's tasks are delayed by retries.",
         _PAUSE_FUNCTION, kinds=("failing",),
     ),
@@ -202,13 +204,24 @@ TYPES = (
 
 
 def check_problems(case: BackendContext) -> Iterator[Finding]:
-    facts = _read_facts(case)
+    facts, counts = _read_facts(case), Counter[str]()
     for check in CHECKS:
-        for item in islice(check(facts), MAX_FINDINGS):
-            if item.kind == "no_workers" and any(worker.lives for worker in facts.workers or ()):  # all are draining
-                yield from _report(replace(item, kind="unserved"), facts.now, _details(item, facts, case.alias))
-            elif item.cause != "closed":  # the overview lists a breaker for a while after it has closed
-                yield from _report(item, facts.now, _details(item, facts, case.alias))
+        for item in sorted(_reportable(check(facts), facts), key=lambda item: -item.number):
+            for finding in _report(item, facts.now, _details(item, facts, case.alias)):
+                counts[finding.id] += 1
+                if counts[finding.id] <= MAX_FINDINGS:
+                    yield finding
+
+
+def _reportable(items: Iterator[AttentionItem], facts: Facts) -> Iterator[AttentionItem]:
+    for item in items:
+        if facts.workers is None and item.kind in _BLAMES_WORKERS:
+            continue
+        if item.kind == "no_workers" and any(worker.lives for worker in facts.workers or ()):
+            sentence = f"All workers are draining. Ready tasks: {item.number:,}."
+            yield replace(item, kind="unserved", sentence=sentence)
+        elif item.cause != "closed":  # the overview lists a breaker for a while after it has closed
+            yield item
 
 
 def _details(item: AttentionItem, facts: Facts, backend: str) -> dict[str, Any]:
@@ -222,7 +235,7 @@ def _details(item: AttentionItem, facts: Facts, backend: str) -> dict[str, Any]:
 
 
 def _read_facts(case: BackendContext) -> Facts:
-    """Read the parts of the overview that have an id. If one part fails, the problems of the others are still found."""
+    """Read the data for the problems that have an id. If one query fails, the other problems are still found."""
     db, backend, options = case.db, case.alias, case.options
 
     def load(name: str, read: Callable[..., Any], *arguments: Any, **settings: str) -> Any:

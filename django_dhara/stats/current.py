@@ -500,10 +500,11 @@ SNAPSHOTS = """
     SELECT 'slot', slot_name::text, '', active_pid, NULL, age(xmin), NULL
     FROM pg_replication_slots WHERE xmin IS NOT NULL"""
 _SNAPSHOT_HOLDERS = f"""/* dhara:stats_holders */
-SELECT kind, name, owner, pid, since, transactions FROM ({SNAPSHOTS}) AS holder
-WHERE since < statement_timestamp() - make_interval(secs => %(seconds)s)
-   OR (since IS NULL AND transactions > %(transactions)s)
-ORDER BY since NULLS LAST, transactions DESC LIMIT 20
+SELECT kind, name, owner, pid, since, transactions FROM (
+    SELECT *, row_number() OVER (PARTITION BY kind ORDER BY since, transactions DESC) FROM ({SNAPSHOTS}) AS holder
+    WHERE since < statement_timestamp() - make_interval(secs => %(seconds)s)
+       OR (since IS NULL AND transactions > %(transactions)s)
+) AS old WHERE row_number <= 20 ORDER BY since, transactions DESC
 """
 
 

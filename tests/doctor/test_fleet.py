@@ -84,6 +84,41 @@ def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, frozen_pati
     assert patient.has("dhara.D081").what.startswith("No worker serves queue zeta,")
 
 
+def test_problems_without_an_id_do_not_crowd_out_the_others(patient, frozen_patient, worker, waits):
+    worker(exclude_queues='["zeta"]')
+    waits(queue="zeta")
+    pause_queues(patient, "SELECT 'tenant-' || generate_series(1, 150)")
+    assert patient.has("dhara.D081").details["queue"] == "zeta"
+
+
+def pause_queues(patient, names):
+    patient.does(f"INSERT INTO dhara_queue (backend, paused_at, name) SELECT 'default', now(), * FROM ({names}) AS q")
+
+
+def test_a_paused_queue_is_reported_once_a_limited_task_is_due(patient, frozen_patient, worker):
+    worker()
+    pause_queues(patient, "SELECT 'default'")
+    patient.database.add("count", 1)
+    patient.does("UPDATE dhara_task SET state = 'HELD', line = 'x', run_at = now() + interval '1 day'")
+    assert patient.is_well()
+    patient.does("UPDATE dhara_task SET run_at = now()")
+    assert patient.has("dhara.D082")
+
+
+def test_a_queue_is_not_called_behind_if_the_workers_cannot_be_read(patient, frozen_patient, waits):
+    waits()
+    with patient.session() as session:
+        session.execute("LOCK TABLE dhara_worker")
+        assert {each.id for each in patient.findings()} == {"dhara.D002"}
+
+
+def test_says_so_if_all_workers_are_draining(patient, frozen_patient, worker, waits):
+    waits()
+    worker()
+    patient.does("UPDATE dhara_worker SET draining_at = now()")
+    assert patient.has("dhara.D081").what == "All workers are draining. Ready tasks: 1. This has lasted 1 h."
+
+
 def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, frozen_patient, worker):
     worker()
     for backend, days, number in (("archive", 300, 1100), ("default", 200, 1)):
@@ -109,7 +144,7 @@ def test_reports_child_processes_that_do_not_start(patient, frozen_patient, work
     worker(name="hangs", concurrency=0)
     finding = patient.has("dhara.D076")
     assert finding.what == "1 worker is unhealthy and cannot run tasks: hangs."
-    assert finding.do.startswith("The reason is in the worker's log.\nIf a child process is stuck, check on here ")
+    assert finding.do.startswith("The reason is in the worker's log.\nIf a child process on here is stuck")
 
 
 def test_reports_mixed_worker_versions_long_after_a_deploy(patient, frozen_patient, worker):

@@ -1,5 +1,7 @@
 """The doctor's checks of bloat and of what blocks vacuum, with real sessions, standbys, slots and dead rows."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from django_dhara.backend import DharaBackend
@@ -83,6 +85,15 @@ def test_reports_a_forgotten_prepared_transaction(patient):
     assert "it's mine" in finding.what
     patient.database.rows(finding.do.partition(";")[0])
     assert patient.is_well(held_seconds=0.2)
+
+
+def test_many_old_sessions_do_not_hide_a_prepared_transaction(patient):
+    with ExitStack() as stack:
+        for _ in range(21):
+            stack.enter_context(patient.session()).execute("SELECT pg_current_xact_id()")
+        patient.does("BEGIN", "CREATE TABLE mine ()", "PREPARE TRANSACTION 'mine'")
+        stack.callback(patient.does, "ROLLBACK PREPARED 'mine'")
+        assert "dhara.D061" in [each.id for each in patient.findings(held_seconds=0)]
 
 
 def test_reports_standby_snapshots_and_inactive_replication_slots(pair):

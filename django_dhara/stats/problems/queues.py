@@ -65,7 +65,7 @@ def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
     names = {"queue": isolate_name(queue.queue), "number": format_number(queue.ready) + "+" * queue.is_capped}
     fields: dict[str, Any] = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
-        if queue.in_line and not queue.ready:
+        if queue.shown_as_held > queue.awaiting and not queue.ready:  # some tasks in line are due
             message = _("Queue %(queue)s is paused, and tasks with limits are held.") % names
             return replace(catalog.PAUSED.item(message, queue.paused_at, **fields), number=queue.in_line)
         if not queue.ready:
