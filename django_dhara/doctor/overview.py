@@ -30,10 +30,14 @@ from django_dhara.stats.problems.servers import describe_snapshot
 MAX_FINDINGS, MAX_SNAPSHOTS = 100, 3
 #: The kinds whose explanation is only true if a worker serves the queue.
 _BLAMES_WORKERS = ("behind", "function_missing", "line_behind", "limit_unknown")
+#: The kinds that date from their oldest ready task, which may be older than the problem.
+_UNSERVED = ("no_workers", "unserved")
 
 _SEVERITIES = {CRITICAL: Severity.ERROR, "warning": Severity.WARNING, "notice": Severity.INFO}
 _START_WORKER = "manage.py dhara_worker --backend {backend}"
-_PAUSE_FUNCTION = "You can pause {function} while you fix the cause."
+_PAUSE_FUNCTION = (
+    "You can pause the function while you fix the cause:\nmanage.py dhara_pause --backend {backend} {subject}"
+)
 _IS_LATE = "The schedule's tasks are not starting. Missed runs are made up later, if the schedule's options allow it."
 _FIFO_ADVICE: dict[str, Any] = {
     "why": "With fifo=True, no task overtakes an older one.",
@@ -87,7 +91,7 @@ TYPES = (
     FindingType(
         "dhara.D082", Severity.WARNING, "Tasks are waiting in a paused queue",
         "They will not run until the queue is resumed. A pause survives restarts and deployments.",
-        "django_dhara.resume({queue!r}, backend={backend!r})", kinds=("paused",),
+        "manage.py dhara_resume --backend {backend} {queues}", kinds=("paused",),
     ),
     FindingType(
         "dhara.D083", Severity.ERROR, "Ready tasks have been waiting for a long time",
@@ -164,7 +168,7 @@ TYPES = (
     FindingType(
         "dhara.D100", Severity.ERROR, "Held tasks are waiting in a queue that no worker serves",
         "They will never start, even if their limits allow it.",
-        _START_WORKER + " --queues {queue}", kinds=("held_unserved",),
+        _START_WORKER + " --queues {queues}", kinds=("held_unserved",),
     ),
     FindingType(
         "dhara.D101", Severity.WARNING, "Tasks are waiting under a limit that no live worker declares",
@@ -226,11 +230,12 @@ def _reportable(items: Iterator[AttentionItem], facts: Facts) -> Iterator[Attent
 
 def _details(item: AttentionItem, facts: Facts, backend: str) -> dict[str, Any]:
     details = {"backend": backend, "queue": item.queue, "function": item.function, "number": item.number}
-    if item.kind in ("no_workers", "unserved"):
+    if item.kind in (*_UNSERVED, "paused", "held_unserved"):
         ready = (each.queue for each in facts.waiting or () if each.with_suspects().ready and not each.paused_at)
-        details["queues"] = item.queue or ",".join(ready)
-    if item.kind == "pause_forgotten":
-        details["subject"] = shlex.join(["--limit", item.subject] if item.subject else ["--function", item.function])
+        details["queues"] = shlex.quote(item.queue or ",".join(ready))
+    elif item.kind in ("pause_forgotten", "failing", "keeps_failing"):
+        is_limit = item.kind == "pause_forgotten" and item.subject
+        details["subject"] = shlex.join(["--limit", item.subject] if is_limit else ["--function", item.function])
     return details | dict(item.details)
 
 
@@ -284,7 +289,7 @@ def _report(item: AttentionItem, now: datetime, details: dict[str, Any]) -> Iter
     """Yield the finding for a problem, if it has an id."""
     sentence, seconds = strip_isolates(item.sentence), (now - (item.since or now)).total_seconds()
     if seconds >= 1 and (span := format_duration(seconds)) not in sentence:
-        sentence += f" This has lasted {span}."
+        sentence += f" The oldest has waited {span}." if item.kind in _UNSERVED else f" This has lasted {span}."
     for each in TYPES:
         if item.kind in each.kinds and each.severity == _SEVERITIES[item.level] and each.cause in ("", item.cause):
             finding = with_remedy(each, item.kind).finding(sentence, seconds=seconds, **details)

@@ -24,7 +24,7 @@ def waits(patient):
 def test_reports_ready_tasks_without_a_live_worker(patient, frozen_patient, waits):
     waits()
     finding = patient.has("dhara.D070")
-    assert finding.what == "No worker is alive, and 1 task is ready. This has lasted 1 h."
+    assert finding.what == "No worker is alive, and 1 task is ready. The oldest has waited 1 h."
     assert finding.do == "Start workers. Their log says why they stopped.\nmanage.py dhara_worker --backend default"
     assert finding.backend == "default"
 
@@ -116,7 +116,7 @@ def test_says_so_if_all_workers_are_draining(patient, frozen_patient, worker, wa
     waits()
     worker()
     patient.does("UPDATE dhara_worker SET draining_at = now()")
-    assert patient.has("dhara.D081").what == "All workers are draining. Ready tasks: 1. This has lasted 1 h."
+    assert patient.has("dhara.D081").what == "All workers are draining. Ready tasks: 1. The oldest has waited 1 h."
 
 
 def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, frozen_patient, worker):
@@ -202,7 +202,7 @@ def test_reports_a_queue_without_a_worker(patient, frozen_patient, worker, waits
     worker(exclude_queues='["reports"]')
     waits(queue="reports")
     finding = patient.has("dhara.D081")
-    assert finding.what == "No worker serves queue reports, and 1 task is ready. This has lasted 1 h."
+    assert finding.what == "No worker serves queue reports, and 1 task is ready. The oldest has waited 1 h."
     assert "--queues reports" in finding.do
     worker(queues='["reports"]')
     assert [finding.id for finding in patient.findings()] == ["dhara.D083"]
@@ -224,7 +224,7 @@ def test_reports_a_paused_queue_with_ready_tasks(patient, frozen_patient, worker
     )
     finding = patient.has("dhara.D082")
     assert finding.what == "Queue mail is paused, and 1 task is ready. This has lasted 3 d."
-    assert finding.do.endswith("\ndjango_dhara.resume('mail', backend='default')")
+    assert finding.do.endswith("\nmanage.py dhara_resume --backend default mail")
 
 
 def test_reports_a_queue_that_falls_behind(patient, frozen_patient, worker, waits):
