@@ -144,6 +144,8 @@ class JSONFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
+        from django_dhara.signals import current_task
+
         entry: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
@@ -153,8 +155,8 @@ class JSONFormatter(logging.Formatter):
         for name, value in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES and not name.startswith("_dhara_"):
                 entry.setdefault(name.removeprefix("dhara_"), _to_json_value(value))
-        if "task_id" not in entry and (task := _current_task_id()):
-            entry["task_id"] = task
+        if "task_id" not in entry and (task := current_task.get()):
+            entry["task_id"] = str(task)
         if record.exc_info:
             entry["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
@@ -185,13 +187,6 @@ def _safe_str(value: Any) -> str:
         return str(value)
     except Exception:  # noqa: BLE001
         return f"<{type(value).__name__}>"
-
-
-def _current_task_id() -> str | None:
-    from django_dhara.signals import current_task
-
-    task = current_task.get()
-    return None if task is None else str(task)
 
 
 #: The formatter for each value of `--log-format`.

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import fields
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -81,27 +81,17 @@ def new_task_result(
     )
 
 
-def result_from_row(
-    row: models.Task,
-    attempts: Iterable[models.Attempt],
-    args: list[Any],
-    kwargs: dict[str, Any],
-    *,
-    imports: bool = True,
-    types: payload.Types | None = None,
-) -> TaskResult:
-    """Build the result of a task from its row.
-
-    Args:
-        attempts: its failed and lost runs, oldest first.
-        imports: whether the function's module may be imported. If not, `missing_task` is used as a placeholder for a
-            function that this process has not loaded yet.
-        types: the type notes of `args` and `kwargs`.
-    """
+def _result_from_row(row: models.Task, text: str, history: list[list[str]], *, imports: bool = True) -> TaskResult:
+    """Build the result of a task from its row, and the values of `_PAYLOAD` and `_HISTORY`."""
     has_current = row.state in (State.RUNNING, State.COMPLETED)
-    errors, worker_ids = _errors_and_workers(row, list(attempts), has_current=has_current)
-    task = task_from_row(row, imports=imports)
-    args, kwargs = calls.restore_call_if_possible(task, args, kwargs, types)
+    errors = [TaskError(exception_class_path=path, traceback=traceback) for path, traceback, _ in history]
+    if row.state == State.CANCELED:
+        append_canceled_error(errors)
+    worker_ids = [str(worker) for _, _, worker in history]
+    if has_current and row.worker_id:
+        worker_ids.append(str(row.worker_id))
+    task, call = _task_from_row(row, imports=imports), payload.read(text)
+    args, kwargs = calls.restore_call_if_possible(task, call.args, call.kwargs, call.types)
     return build_result(
         task,
         id=str(row.id),
@@ -132,19 +122,6 @@ def _result_note(metadata: Any) -> notes.Note:
     return ["schema", note, schema] if schema and TENANTS in library_hooks() and any(notes.models_in(note)) else note
 
 
-def _errors_and_workers(
-    row: models.Task, attempts: list[models.Attempt], *, has_current: bool
-) -> tuple[list[TaskError], list[str]]:
-    """Return the `errors` and `worker_ids` of a result. `has_current` adds the worker of a run that has not failed."""
-    errors = [TaskError(exception_class_path=a.error_class, traceback=a.traceback) for a in attempts]
-    if row.state == State.CANCELED:
-        append_canceled_error(errors)
-    worker_ids = [str(a.worker_id) for a in attempts]
-    if has_current and row.worker_id:
-        worker_ids.append(str(row.worker_id))
-    return errors, worker_ids
-
-
 def to_django_datetime(value: datetime | None, alias: str) -> datetime | None:
     """Convert a datetime read by the worker's own session to the form that Django's connection would return."""
     if value is None or timezone.is_naive(value):
@@ -160,7 +137,7 @@ def append_canceled_error(errors: list[TaskError]) -> None:
         errors.append(TaskError(exception_class_path=path, traceback=""))
 
 
-def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
+def _task_from_row(row: models.Task, *, imports: bool) -> DjangoTask:
     """Build the Task for a row. It is not validated, since the row may have been written by other code or settings."""
     options = {
         "priority": row.priority,
@@ -174,13 +151,14 @@ def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
     except Exception:
         task = missing_task(row.function)
     if isinstance(task, Task):
+        keep, erase, _ = stored_options.retention(row.metadata)
         options |= {
             "metadata": tracing.without_carrier(row.metadata),
             "idempotency_key": without_scope(row.idempotency_key),
+            "keep": keep,
+            "erase": erase,
+            "delay": NoDelay(),  # `run_after` already includes the delay
         }
-        keep, erase, _ = stored_options.retention(row.metadata)
-        options |= {"keep": keep, "erase": erase}
-        options |= {"delay": NoDelay()}  # `run_after` already includes the delay
     return copy_task(task, **options)
 
 
@@ -221,7 +199,7 @@ _HISTORY = """ARRAY(SELECT ARRAY[error_class, traceback, worker_id::text] FROM d
 #: The payload is read as text and decoded by `payload.decode`. Django would use Python's json module, which fails on
 #: some values that a row from another program may contain.
 _PAYLOAD = "dhara_task.payload::text"
-#: The other columns that `result_from_row` needs, in the order of the model's fields.
+#: The other columns that `_result_from_row` needs, in the order of the model's fields.
 _COLUMNS = (
     *("id", "backend", "function", "queue", "priority", "idempotency_key", "metadata", "enqueued_at", "run_at"),
     *("failures", "lost", "state", "worker_id", "result", "progress", "started_at", "attempted_at", "finished_at"),
@@ -233,14 +211,17 @@ _SELECT_ONE = (
 
 
 def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator[tuple[models.Task, TaskResult]]:
-    """Read tasks and their results in one statement. See `result_from_row` for `imports`."""
+    """Read tasks and their results in one statement.
+
+    Without `imports`, `missing_task` stands for a function that this process has not loaded yet.
+    """
     from django.db.models import Field
     from django.db.models.expressions import RawSQL
 
     columns = {"text": RawSQL(_PAYLOAD, (), Field()), "history": RawSQL(_HISTORY, (), Field())}  # noqa: S611
     with explain_setup_errors(rows.db):
         task_rows: list[Any] = list(rows.annotate(**columns).defer("payload"))
-    return ((row, _to_result(row, row.text, row.history, imports=imports)) for row in task_rows)
+    return ((row, _result_from_row(row, row.text, row.history, imports=imports)) for row in task_rows)
 
 
 def read_result(database: str, id_: UUID) -> TaskResult | None:
@@ -251,13 +232,5 @@ def read_result(database: str, id_: UUID) -> TaskResult | None:
         row = Row.from_db(database, _COLUMNS, values)
         for name in ("metadata", "result", "progress"):
             setattr(row, name, (value := getattr(row, name)) and json.loads(value))
-        return _to_result(row, text, history, imports=True)
+        return _result_from_row(row, text, history)
     return None
-
-
-def _to_result(row: models.Task, text: str, history: list[list[str]], *, imports: bool) -> TaskResult:
-    from django_dhara.models import Attempt
-
-    runs = [Attempt(error_class=path, traceback=traceback, worker_id=worker) for path, traceback, worker in history]
-    call = payload.read(text)
-    return result_from_row(row, runs, call.args, call.kwargs, imports=imports, types=call.types)

@@ -7,12 +7,10 @@ from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from django.core.exceptions import SynchronousOnlyOperation
-
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import BaseTaskBackend, DjangoTask, task_backends
 from django_dhara.conf import shards as shard_options
-from django_dhara.database.blocking import blocking, explain
+from django_dhara.database.blocking import blocking
 from django_dhara.lifecycle.current import current_run
 from django_dhara.tasks import Call, Task, routing
 from django_dhara.tasks.backends import backend_of
@@ -55,6 +53,7 @@ class ShardedBackend(BaseTaskBackend):
         first_shard: Any = task_backends[self.shards[0]]
         return dict(first_shard.route(name))
 
+    @blocking("aenqueue")
     def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
@@ -63,11 +62,7 @@ class ShardedBackend(BaseTaskBackend):
         Raises:
             ShardError: nothing decides on a shard.
         """
-        try:
-            [call] = routing.route([self._own(Call(task, tuple(args), kwargs))])
-        except SynchronousOnlyOperation as error:
-            explain(error, "enqueue()", "await aenqueue(...)")
-            raise
+        [call] = routing.route([self._own(Call(task, tuple(args), kwargs))])
         result: TaskResult = backend_of(call.task).enqueue(call.task, args, kwargs)
         return result
 

@@ -106,21 +106,16 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
             id="dhara.E032",
         )
     for recurrence in task.schedule:
-        yield from _check_schedule_is_storable(task, recurrence)
-        yield from _check_times(schedules.renames.declared_name(task.module_path, recurrence), recurrence)
-
-
-def _check_schedule_is_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
-    """Check that the schedule can be stored, by building its row as a worker does at startup."""
-    name = schedules.renames.declared_name(task.module_path, recurrence)
-    try:
-        schedules.define.declared_definition(task, recurrence)
-    except (DharaError, InvalidTask) as error:
-        yield Error(
-            f"The schedule {conf.short_repr(name)} cannot be stored, so it never runs: {error}",
-            hint="Fix the schedule in the function's @task. Its stored name is '<function name> <schedule name>'.",
-            id="dhara.E016",
-        )
+        name = schedules.renames.declared_name(task.module_path, recurrence)
+        try:
+            schedules.define.declared_definition(task, recurrence)  # as a worker does at startup
+        except (DharaError, InvalidTask) as error:
+            yield Error(
+                f"The schedule {conf.short_repr(name)} cannot be stored, so it never runs: {error}",
+                hint="Fix the schedule in the function's @task. Its stored name is '<function name> <schedule name>'.",
+                id="dhara.E016",
+            )
+        yield from _check_times(name, recurrence)
 
 
 def _check_schedule_names() -> Iterator[CheckMessage]:

@@ -55,8 +55,7 @@ def check_backport() -> Iterator[CheckMessage]:
 
 def _find_backport_users() -> list[str]:
     """Return the modules that have imported a signal or an exception of the backport, or a module that defines them."""
-    with suppress(Exception):  # W015 reports this error
-        registry.discover()
+    registry.try_discover()  # W015 reports an error
     with suppress(Exception):  # Django's checks of the URLs report this error
         import_module(settings.ROOT_URLCONF)
     sources = [sys.modules[name] for name in ("django_tasks.signals", "django_tasks.exceptions") if name in sys.modules]

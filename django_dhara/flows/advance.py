@@ -70,11 +70,15 @@ class Advance:
 
     def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
         """Call `links.mark`, and queue the resulting work for the next steps."""
-        result = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
-        self.ended.update(result.wholes, ids if result.has_more else ())
-        self.progressed.update(result.progressed)
-        self.waiters.update(result.waiters)
-        self.suspended.update(result.callers)
+        owners, has_more = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
+        self.ended.update(ids if has_more else ())
+        for owner, kind, _, has_succeeded in owners:
+            if kind == "PART":
+                (self.progressed if has_succeeded else self.ended).add(owner)
+            elif kind == "AFTER":
+                self.waiters.add(owner)
+            elif kind == "CALL":
+                self.suspended.add(owner)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
         """Cancel the subtasks in any dependency cycle reachable from these tasks, and queue the follow-up work."""

@@ -7,7 +7,7 @@ statistics are stale, as they are when the table has just grown by a million row
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.link_sql import CANCELED, COMPLETED, DEAD, OPEN, has_link
@@ -49,25 +49,6 @@ def insert(execute: Execute, links: Sequence[NewLink]) -> None:
     """Insert the links that do not exist yet."""
     for chunk in chunks(links):
         execute(_INSERT, dict(zip(NewLink._fields, map(array, zip(*chunk, strict=True)), strict=True)))
-
-
-class MarkResult(NamedTuple):
-    """The result of `mark`, which lists the tasks and sets to check next.
-
-    Attributes:
-        wholes: the parents (sets or tasks) of members and subtasks whose new status is anything other than success.
-        waiters: the waiting tasks whose dependencies may now be met.
-        has_more: whether there were too many links for one statement.
-        progressed: the parents whose changed members or subtasks have all succeeded. These parents are not listed in
-            `wholes`.
-        callers: the tasks that are waiting in `context.run()` for one of the changed tasks.
-    """
-
-    wholes: set[UUID]
-    waiters: set[UUID]
-    has_more: bool
-    progressed: frozenset[UUID] = frozenset()
-    callers: frozenset[UUID] = frozenset()
 
 
 _NEW_STATUS = f"""CASE WHEN evaluated.was_not_needed AND link.kind = 'PART'
@@ -131,19 +112,19 @@ WHERE %(just_ended)s AND evaluated.status IN ({DEAD}, {CANCELED}) AND NOT evalua
 """
 
 
-def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> MarkResult:
+def mark(
+    execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False
+) -> tuple[Sequence[tuple[Any, ...]], bool]:
     """Update the links to these tasks or sets with their current status.
 
     Args:
         just_ended: if False, return only the owners of links that have changed.
         if_done: skip tasks and sets that still have unfinished subtasks or members. This avoids searching a large set
             for failures after each success.
+
+    Returns:
+        The owners to check next, as (id, kind of link, number of changed links, whether all of those have succeeded),
+        and whether there were too many links for one statement.
     """
     rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
-    return MarkResult(
-        {owner for owner, kind, _, has_succeeded in rows if kind == "PART" and not has_succeeded},
-        {owner for owner, kind, _, _ in rows if kind == "AFTER"},
-        has_more=sum(count for _, _, count, _ in rows) >= CHUNK,
-        progressed=frozenset(owner for owner, kind, _, has_succeeded in rows if kind == "PART" and has_succeeded),
-        callers=frozenset(owner for owner, kind, _, _ in rows if kind == "CALL"),
-    )
+    return rows, sum(count for _, _, count, _ in rows) >= CHUNK

@@ -73,6 +73,16 @@ _FAILED_CALLS = "dhara_step WHERE task_id = {task}.id AND kind = 'CALL' AND stat
 #: SQL condition: the row `task` may have gone on without one of its members.
 _MAY_GO_ON = f"({IS_CLOSING} OR EXISTS (SELECT FROM {_FAILED_CALLS.format(task='task')} OFFSET 0))"
 
+#: SQL condition: a task waits for the success of a dead task, and no member of a large group can run.
+_IS_STUCK = f"""EXISTS (
+    SELECT FROM found CROSS JOIN LATERAL (
+        SELECT id FROM dhara_task
+        WHERE id = coalesce(found.sample, found.id) AND state = 'HELD' AND awaits = 'succeeded' OFFSET 0) AS held
+    WHERE {has_link("held.id", "AFTER", DEAD)}
+) AND NOT EXISTS (
+    SELECT FROM large CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link WHERE status = {OPEN} AND owner_id = large.id OFFSET 0) AS link
+    WHERE (SELECT awaits IS NULL FROM dhara_task WHERE id = link.upstream_id))"""
 #: The statement consists of these CTEs:
 #: - `node`: follows the links. A large group is one row, with one of its members as a `sample`. The tasks that the
 #:   sample waits for are followed too, which finds the earlier steps of a chain.
@@ -116,7 +126,7 @@ SELECT coalesce(sum(number) FILTER (WHERE status = {COMPLETED}), 0)::int,
        coalesce(sum(number) FILTER (WHERE status = {OPEN}), 0)::int,
        bool_or(status <> {OPEN}) IS TRUE OR EXISTS (SELECT FROM member WHERE has_started),
        CASE WHEN bool_or(status = {DEAD}) AND NOT EXISTS (SELECT FROM member WHERE status = {OPEN} AND NOT is_awaiting)
-            THEN ({{is_stuck}}) ELSE false END,
+            THEN ({_IS_STUCK}) ELSE false END,
        (SELECT count(*) FROM found) >= %(max_read)s
            OR (SELECT coalesce(sum(number), 0) FROM counted) >= %(max_counted)s,
        {has_link("%(id)s", "PART", OPEN)} OR {has_link("%(id)s", "AFTER", OPEN)} OR {has_link("%(id)s", "CALL", OPEN)},
@@ -124,16 +134,6 @@ SELECT coalesce(sum(number) FILTER (WHERE status = {COMPLETED}), 0)::int,
         FROM dhara_task AS task WHERE id = %(id)s)
 FROM outcome
 """
-#: SQL condition: a task waits for the success of a dead task, and no member of a large group can run.
-_IS_STUCK = f"""EXISTS (
-    SELECT FROM found CROSS JOIN LATERAL (
-        SELECT id FROM dhara_task
-        WHERE id = coalesce(found.sample, found.id) AND state = 'HELD' AND awaits = 'succeeded' OFFSET 0) AS held
-    WHERE {has_link("held.id", "AFTER", DEAD)}
-) AND NOT EXISTS (
-    SELECT FROM large CROSS JOIN LATERAL (
-        SELECT upstream_id FROM dhara_link WHERE status = {OPEN} AND owner_id = large.id OFFSET 0) AS link
-    WHERE (SELECT awaits IS NULL FROM dhara_task WHERE id = link.upstream_id))"""
 #: Counts the members that completed after a task with `when="ended"` had started without them, or after their caller
 #: had stored their failure. A durable task does not repeat its first step, however much later it runs again.
 _LATE_MEMBERS = f"""/* dhara:tally_late */
@@ -172,7 +172,7 @@ def _count_members(database: str, task: UUID) -> Members:
     parameters = {"id": task, "large": LARGE, "max_read": MAX_READ, "max_counted": MAX_COUNTED}
     try:
         with tuning.time_limit(database, TIMEOUT_SECONDS, jit="off") as execute:
-            [[*values, has_open_link, has_closed]] = execute(_MEMBERS.format(is_stuck=_IS_STUCK), parameters)
+            [[*values, has_open_link, has_closed]] = execute(_MEMBERS, parameters)
     except tuning.TooSlow:
         return Members(unfinished=1, has_started=True, is_partial=True)
     members = Members(*values)

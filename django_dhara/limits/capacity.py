@@ -287,10 +287,6 @@ class Capacities(dict[str, KeyCapacity]):
         open_keys = (key for key in split_line(line) if key in self and self[key].is_open)
         return {key: self.breakers[key].pause_seconds(now) for key in open_keys}
 
-    @property
-    def has_open_keys(self) -> bool:
-        return any(breaker.opened_at for breaker in self.breakers.values())
-
     def allocate(self, lines: Sequence[str], most: int, most_probes: float = inf) -> dict[str, int]:
         """Return how many tasks to claim from each line (a group of waiting tasks with the same limit keys).
 

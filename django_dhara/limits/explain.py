@@ -43,7 +43,7 @@ class Outage(NamedTuple):
 
 def find_outages(execute: Execute, capacities: Capacities) -> dict[str, Outage]:
     """Return the open keys among these."""
-    if not capacities.has_open_keys:
+    if not any(room.is_open for room in capacities.values()):
         return {}
     [[now]], outages = execute("/* dhara:now */ SELECT statement_timestamp()", {}), {}
     zone = timezone.get_default_timezone()  # without USE_TZ, Django's connections return naive times in this zone
@@ -93,15 +93,11 @@ def describe_key(key: str, room: KeyCapacity) -> str:
     if room.pause:
         return describe_pause(label, room.pause)
     if room.throttled_seconds:
-        return _("%(limit)s is throttled for %(time)s") % {
-            "limit": label,
-            "time": format_duration(room.throttled_seconds),
-        }
+        time = format_duration(room.throttled_seconds)
+        return _("%(limit)s is throttled for %(time)s") % {"limit": label, "time": time}
     if room.rule.seconds:
-        return _("%(limit)s allows the next start in %(time)s") % {
-            "limit": label,
-            "time": format_duration(room.opens_in),
-        }
+        time = format_duration(room.opens_in)
+        return _("%(limit)s allows the next start in %(time)s") % {"limit": label, "time": time}
     counts = {"taken": format_number(room.running), "slots": format_number(permits_of(room) or 0)}
     if room.recovery_permits:
         return _("%(limit)s is recovering, with %(taken)s of %(slots)s permits in use") % {**counts, "limit": label}

@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from django_dhara.tasks.limit_keys import MAX_LINE_BYTES as MAX_LINE_BYTES
-from django_dhara.tasks.limit_keys import MAX_VALUE_BYTES as MAX_VALUE_BYTES
 from django_dhara.tasks.limit_keys import format_key_value as format_key_value
 from django_dhara.tasks.limit_keys import line_of as line_of
 from django_dhara.tasks.limit_keys import make_limit_key as make_limit_key

@@ -82,7 +82,7 @@ class Waiter:
     def __init__(self, backend: str, key: str, cost: int = 1) -> None:
         self._backend, self.key, self._cost = backend, key, cost
         self.token: Token | None = None
-        self._factor = _random_factor()
+        self._factor = jitter.uniform(1, 2)
 
     def reserve(self, execute: Execute, capacities: Capacities, timeout: float) -> float:
         """Try to reserve a token. Returns the seconds until the token is due, or until the next attempt on failure.
@@ -108,7 +108,7 @@ class Waiter:
             return max(self.token.due_here - monotonic(), 0.0)
         if opens_in > timeout:
             return opens_in
-        self._factor = _random_factor()
+        self._factor = jitter.uniform(1, 2)
         if opens_in > run_time_left:
             # Sleep until the current run times out. If it has already timed out, sleep until a token is available.
             return max(run_time_left or opens_in, PAUSE_SECONDS)
@@ -150,10 +150,6 @@ def reserve(
     for seconds, due in execute(_RESERVE, {**bucket, "cost": cost, "needed": needed, "within": within}):
         return Token(due, monotonic() + seconds, backend, key, state.per_second or inf, cost)
     return None
-
-
-def _random_factor() -> float:
-    return jitter.uniform(1, 2)
 
 
 def seconds_left_in_run() -> float:

@@ -54,7 +54,8 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
         cached.signature.bind(*context, *args, **kwargs)
     except TypeError as error:
         displayed_signature = cached.signature.replace(parameters=[*map(partial(_shown, task), parameters_of(task))])
-        hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, displayed_signature) else ""
+        misplaced = _MISPLACED_OPTIONS & (kwargs.keys() - displayed_signature.parameters.keys())
+        hint = " Pass options to using(), before enqueue()." if misplaced else ""
         raise ArgumentsError(f"{task.module_path}{displayed_signature}: {error}.{hint}") from None
     if check := value_checks.get(task.func):
         if values:
@@ -72,7 +73,3 @@ def _shown(task: DjangoTask, parameter: Parameter) -> Parameter:
 
 #: Options of django_dhara and Celery that are often passed to `enqueue()` by mistake.
 _MISPLACED_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
-
-
-def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
-    return not _MISPLACED_OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())

@@ -6,9 +6,9 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from inspect import Parameter
 
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.durations import to_seconds
-from django_dhara.tasks.options import MAX_DELAY, CollectOption
+from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 #: The largest `size`. A worker joins the values of a batch between two claims.
@@ -16,7 +16,7 @@ MAX_SIZE = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Collect(CollectOption):
+class Collect:
     """Join the lists of many calls of `collect()`, so that one task gets them all.
 
         @task(collect=Collect("ids", size=500, wait=2))
@@ -55,13 +55,13 @@ class Collect(CollectOption):
             raise ValueError(f"distinct must be True or False, not {self.distinct!r}.")
 
     def check(self, task: DjangoTask) -> None:
-        """Raise ValueError unless the function and its limits suit this option."""
+        """Raise InvalidTask unless the function and its limits suit this option."""
         function, parameters = task.func.__qualname__, parameters_of(task)
         names = [each.name for each in parameters if each.kind not in VARIADIC]
         if self.argument not in names:
-            raise ValueError(f"collect={self.argument!r} is not an argument of {function}({', '.join(names)}).")
+            raise InvalidTask(f"collect={self.argument!r} is not an argument of {function}({', '.join(names)}).")
         for each in parameters:
             if each.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL):
-                raise ValueError(f"Collect passes arguments by name, but {function}() takes {each} only by position.")
+                raise InvalidTask(f"Collect passes arguments by name, but {function}() takes {each} only by position.")
         if any(limit.per == self.argument for limit in getattr(task, "limits", ())):
-            raise ValueError(f"A limit of {function}() cannot use per={self.argument!r}, because that list is joined.")
+            raise InvalidTask(f"A limit of {function}() cannot use per={self.argument!r}, because that list is joined.")

@@ -28,7 +28,6 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.backoff import Backoff
 from django_dhara.tasks.options import (
     CALL_OPTIONS,
-    LimitOption,
     TaskLimits,
     check_call_options,
     check_collection,
@@ -393,6 +392,7 @@ def task(
         "timeout": timeout,
         "soft_timeout": soft_timeout,
         "schedule": schedule,
+        "limits": limits,
         "keep": keep,
     }
 
@@ -413,7 +413,6 @@ def task(
             erase=erase,
             unique=unique,
             collection=collect,
-            limits=(limits,) if isinstance(limits, LimitOption) else limits,
             _is_lenient=False,
             **converted,
         )
@@ -444,13 +443,7 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
 def _clean_limits(task: Task) -> TaskLimits:
     from django_dhara.tasks.limits import of_task  # a site without limits does not need it
 
-    limits: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
-    for limit in limits:
-        if not isinstance(limit, LimitOption):
-            raise InvalidTask(
-                f"{task.module_path}: limits must be created with Limit(...), Rate(...) or Breaker(...), not {limit!r}."
-            )
     try:
-        return of_task(task, limits)
+        return of_task(task, task.limits)
     except ValueError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None

@@ -30,7 +30,7 @@ from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import Cancel, DharaError, Discard, Snooze, SoftTimeout, TaskTimeout, exception_chain
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
-from django_dhara.tasks.options import MAX_DELAY, LimitOption, TaskLimits
+from django_dhara.tasks.options import MAX_DELAY, TaskLimits
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
@@ -39,7 +39,7 @@ Per = str | Callable[..., Any] | None
 ErrorTest = type[Exception] | Callable[[Any], object]
 
 
-class AnyLimit(LimitOption):
+class AnyLimit:
     """The base class of `Limit`, `Rate` and `Breaker`."""
 
     seconds: float | None = None
@@ -305,13 +305,13 @@ def check_number(number: object, label: str = "a limit's maximum") -> int:
     return number
 
 
-def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
+def of_task(task: DjangoTask, given: object) -> TaskLimits:
     """Validate `given`, the value of `@task(limits=...)`, and return the task's limits with their names set.
 
     Raises:
-        ValueError: the limits conflict with each other or with the function's parameters.
+        ValueError: a value is not a limit, or the limits conflict with each other or with the function's parameters.
     """
-    limits = [_copy_with_name(task, limit) for limit in given]
+    limits = [_copy_with_name(task, limit) for limit in (given if isinstance(given, list | tuple) else [given])]
     names = [limit.name for limit in limits]
     if duplicate_name := next((name for name in names if names.count(name) > 1), None):
         raise ValueError(f"two limits are named {duplicate_name!r}. Give one of them a different name.")
@@ -324,7 +324,9 @@ def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
 
-def _copy_with_name(task: DjangoTask, original: AnyLimit) -> AnyLimit:
+def _copy_with_name(task: DjangoTask, original: object) -> AnyLimit:
+    if not isinstance(original, AnyLimit):
+        raise ValueError(f"limits must be created with Limit(...), Rate(...) or Breaker(...), not {original!r}.")
     names = [parameter.name for parameter in parameters_of(task) if parameter.kind not in VARIADIC]
     if isinstance(original.per, str) and original.per not in names:
         raise ValueError(f"per={original.per!r} is not one of the task's arguments ({', '.join(names)}).")

@@ -20,7 +20,7 @@ from django_dhara.database.times import to_utc
 from django_dhara.durations import to_seconds, to_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.tasks.cron_syntax import cron_warnings, parse_cron_line
-from django_dhara.tasks.schedule_times import Cron, Interval, Timing
+from django_dhara.tasks.schedule_times import Cron, Interval
 
 #: Maps each string value of the `missed` option to the maximum number of missed runs to catch up on.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
@@ -59,7 +59,7 @@ class Recurrence:
         _ = self._timing
 
     @property
-    def _timing(self) -> Timing:
+    def _timing(self) -> Interval | Cron:
         if self.interval is not None:
             return Interval(self.interval, _utc_or_none(self.start) or _EPOCH)
         return _cached_cron(self.line, get_time_zone(self.tz))
@@ -157,7 +157,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     zones = {_zone_name(tz), _zone_name(inline_zone)} - {""}
     if len(zones) > 1:
         raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: specify only one of them.")
-    return _build_recurrence(line=stored_line, tz=next(iter(zones), ""), **_clean_options(**options))
+    return _build_recurrence({"line": stored_line, "tz": next(iter(zones), "")}, **options)
 
 
 def every(
@@ -193,7 +193,7 @@ def every(
             f"every() needs an interval between one second and {MAX_INTERVAL.days} days, such as every(minutes=5), "
             f"not every({', '.join(arguments)})."
         )
-    return _build_recurrence(interval=length, **_clean_options(**options))
+    return _build_recurrence({"interval": length}, **options)
 
 
 def to_recurrence(times: object) -> Recurrence:
@@ -220,8 +220,37 @@ def to_recurrences(option: object) -> tuple[Recurrence, ...]:
     return (to_recurrence(option),)
 
 
-def _build_recurrence(**fields: Any) -> Recurrence:
-    recurrence = Recurrence(**fields)
+def _build_recurrence(
+    timing: Mapping[str, Any],
+    /,
+    *,
+    start: datetime | None = None,
+    end: datetime | None = None,
+    missed: str | int = "latest",
+    overlap: str | None = None,
+    jitter: float | timedelta = 0,
+    name: str = "",
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+) -> Recurrence:
+    if not isinstance(name, str):
+        raise ScheduleError(f"name must be a string, not {name!r}.")
+    if not isinstance(args, (list, tuple)):
+        raise ScheduleError(f"args must be a list or a tuple, such as args=[1], not {args!r}.")
+    if kwargs is not None and not isinstance(kwargs, Mapping):
+        raise ScheduleError(f"kwargs must be a dictionary, not {kwargs!r}.")
+    _check_start_and_end(start, end)
+    recurrence = Recurrence(
+        **timing,
+        start=start,
+        end=end,
+        missed=_clean_missed(missed),
+        overlaps=_clean_overlap(overlap, missed),
+        jitter=_clean_jitter(jitter),
+        name=name,
+        args=tuple(args),
+        kwargs=dict(kwargs or {}),
+    )
     if recurrence.jitter and recurrence.missed <= 1:
         _check_jitter(recurrence)
     return recurrence
@@ -240,34 +269,6 @@ def _check_jitter(recurrence: Recurrence) -> None:
             f"jitter={jitter:g} is too large for runs that are {gap:g} seconds apart: use a smaller jitter, or "
             "missed='all'."
         )
-
-
-def _clean_options(
-    *,
-    start: datetime | None = None,
-    end: datetime | None = None,
-    missed: str | int = "latest",
-    overlap: str | None = None,
-    jitter: float | timedelta = 0,
-    name: str = "",
-    args: Sequence[Any] = (),
-    kwargs: Mapping[str, Any] | None = None,
-) -> dict[str, Any]:
-    if not isinstance(name, str):
-        raise ScheduleError(f"name must be a string, not {name!r}.")
-    if not isinstance(args, (list, tuple)):
-        raise ScheduleError(f"args must be a list or a tuple, such as args=[1], not {args!r}.")
-    if kwargs is not None and not isinstance(kwargs, Mapping):
-        raise ScheduleError(f"kwargs must be a dictionary, not {kwargs!r}.")
-    return {
-        **_clean_start_and_end(start, end),
-        "missed": _clean_missed(missed),
-        "overlaps": _clean_overlap(overlap, missed),
-        "jitter": _clean_jitter(jitter),
-        "name": name,
-        "args": tuple(args),
-        "kwargs": dict(kwargs or {}),
-    }
 
 
 def _clean_missed(missed: str | int) -> int:
@@ -297,13 +298,12 @@ def _clean_jitter(jitter: object) -> timedelta:
     return timedelta(seconds=seconds)
 
 
-def _clean_start_and_end(start: Any, end: Any) -> dict[str, datetime | None]:
+def _check_start_and_end(start: Any, end: Any) -> None:
     for label, moment in (("start", start), ("end", end)):
         if moment is not None and (not isinstance(moment, datetime) or not 1900 < moment.year < 9000):
             raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {moment!r}.")
     if start is not None and end is not None and to_utc(end) < to_utc(start):
         raise ScheduleError(f"end must not be before start: {end} is before {start}.")
-    return {"start": start, "end": end}
 
 
 def _zone_name(tz: object) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, cast
@@ -39,25 +39,8 @@ else:
 
     R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-#: The fields that `TaskResult.refresh()` updates.
-_REFRESHED_FIELDS = (
-    "errors",
-    "_return_value",
-    "finished_at",
-    "started_at",
-    "last_attempted_at",
-    "status",
-    "enqueued_at",
-    "worker_ids",
-    "state",
-    "progress",
-    "counted",
-    "reason",
-    "erased",
-    "corrected",
-    "committed",
-    "_warnings",
-)
+#: The fields that `TaskResult.refresh()` leaves alone.
+_FIXED_FIELDS = {"task", "id", "backend", "duplicate"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,8 +234,8 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
             TaskResultDoesNotExist: (Django's) the task was pruned, or the transaction that enqueued it was rolled back.
         """
         latest_result = cast("TaskResult[R]", self.task.get_backend().get_result(self.id))
-        arguments = ("args", "kwargs") if latest_result.corrected else ()
-        for name in (*_REFRESHED_FIELDS, *arguments):
+        kept = _FIXED_FIELDS if latest_result.corrected else {*_FIXED_FIELDS, "args", "kwargs"}
+        for name in {each.name for each in fields(TaskResult)} - kept:
             object.__setattr__(self, name, getattr(latest_result, name))
 
     async def arefresh(self) -> None:

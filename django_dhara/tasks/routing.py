@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache
@@ -31,6 +31,8 @@ _ONE_SHARD = (
     "They cannot commit together, because each shard is a database of its own. Group the calls by "
     "django_dhara.shards.shard_for(call), and enqueue each group separately."
 )
+
+load_router = cache(import_string)
 
 
 class _UndecidedError(ShardError):
@@ -179,12 +181,6 @@ def _ask_router(alias: str, subject: Any, arguments: dict[str, Any]) -> str:
         f"{options.router} returned {short_repr(answer)} for {name}. It must return None, the alias of a shard "
         f"({', '.join(options.shards)}) or the alias of a shard's database."
     )
-
-
-@cache
-def load_router(path: str) -> Callable[[Any, dict[str, Any]], Any]:
-    router_function: Callable[[Any, dict[str, Any]], Any] = import_string(path)
-    return router_function
 
 
 def _shard_in_database(alias: str, database: object) -> str:

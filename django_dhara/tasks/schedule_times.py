@@ -1,4 +1,4 @@
-"""Calculates a schedule's slots, the times at which it is due, from a cron expression or an interval.
+"""Calculates a schedule's slots, the times at which it is due, from a cron expression or an interval, in UTC.
 
 Clock changes follow cron's rules. If a fixed time, such as `30 2 * * *`, is skipped when clocks go forward, its slot is
 right after the change. If it occurs twice when clocks go back, it has one slot. If the minute or hour field begins with
@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
 from itertools import pairwise
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from cronsim import CronSim, CronSimError
 
@@ -44,16 +44,6 @@ NICKNAMES = {
 FIELDS = "minute (0-59), hour (0-23), day of month (1-31), month (1-12 or JAN-DEC), day of week (0-7 or SUN-SAT)"
 
 
-class Timing(Protocol):
-    """The interface for calculating when a schedule is due. All slots are in UTC."""
-
-    def after(self, moment: datetime) -> datetime | None:
-        """Return the first slot after `moment`, or None if there is none."""
-
-    def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
-        """Return the latest slots with `after < slot <= until`, oldest first. `most` is the maximum number."""
-
-
 class Interval:
     """Calculates slots that are a fixed interval apart, regardless of clock changes.
 
@@ -70,19 +60,21 @@ class Interval:
         self._length, self._start = length, start
 
     def after(self, moment: datetime) -> datetime | None:
+        """Return the first slot after `moment`, or None if there is none."""
         if moment >= END_OF_TIME:
             return None
         slot = self._start + ((moment - self._start) // self._length + 1) * self._length
         return slot if slot < END_OF_TIME else None
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
+        """Return the latest slots with `after < slot <= until`, oldest first. `most` is the maximum number."""
         last = (until - self._start) // self._length
         first = max((after - self._start) // self._length, last - most) + 1
         return [self._start + number * self._length for number in range(first, last + 1)]
 
 
 class Cron:
-    """Calculates the slots of a cron expression in a given time zone.
+    """Calculates the slots of a cron expression in a given time zone, with the same methods as `Interval`.
 
     Raises:
         ValueError: the line is invalid or never matches.

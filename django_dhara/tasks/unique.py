@@ -7,17 +7,16 @@ from datetime import timedelta
 from hashlib import blake2b
 from typing import Any, Literal
 
-from django_dhara.compat import DjangoTask, signature
+from django_dhara.compat import DjangoTask, InvalidTask, signature
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import notes, payload, typed
-from django_dhara.tasks.options import UniqueOption
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 #: The size limit for the arguments in a key. They may be as large as a task's whole payload.
 MAX_BYTES = 50_000_000
 
 
-class Unique(UniqueOption):
+class Unique:
     """Allow at most one waiting task per value of the named arguments.
 
         @task(unique=Unique("product_id"))
@@ -65,10 +64,10 @@ class Unique(UniqueOption):
         return f"Unique({', '.join(parts)})"
 
     def check(self, task: DjangoTask) -> None:
-        """Raise ValueError unless this option says which of the function's parameters to compare."""
+        """Raise InvalidTask unless this option says which of the function's parameters to compare."""
         function = task.func
         if not (self.arguments or self.compare) and parameters_of(task):
-            raise ValueError(
+            raise InvalidTask(
                 f"{function.__qualname__}() has parameters, so Unique() must say which calls are equal. Name the "
                 'arguments to compare, or use Unique(compare="all") to run each different call, or '
                 'Unique(compare="none") if any one call is enough.'
@@ -76,7 +75,7 @@ class Unique(UniqueOption):
         names = [name for name, parameter in signature(function).parameters.items() if parameter.kind not in VARIADIC]
         for name in self.arguments:
             if name not in names:
-                raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
+                raise InvalidTask(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
 
     def key(
         self,
