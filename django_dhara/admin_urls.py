@@ -12,7 +12,7 @@ from django.urls import NoReverseMatch, reverse
 from django_dhara.tasks.backends import configured_databases, database_aliases
 
 if TYPE_CHECKING:
-    from django_dhara.stats import AttentionItem
+    from django_dhara.stats.attention_items import AttentionItem
 
 #: The name of the query parameter that selects the database.
 PARAMETER = "database"

@@ -35,10 +35,8 @@ class DirectAlert:
     def clear(self) -> None:
         ending = _("Worker %s can run tasks again.") % isolate_name(self._worker)
         for name in self._notified_channels:
-            _send(
-                name,
-                Alert(self._database, [], [replace(self._build_incident(), ended_at=timezone.now(), ending=ending)]),
-            )
+            incident = replace(self._build_incident(), ended_at=timezone.now(), ending=ending)
+            _send(name, Alert(self._database, [], [incident]))
 
     def _build_incident(self) -> Incident:
         item = describe_unhealthy([isolate_name(self._worker)])

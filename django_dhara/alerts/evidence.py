@@ -6,10 +6,10 @@ from typing import Any
 
 from django_dhara.alerts.incidents import Incident, subject_of
 from django_dhara.database import sql
-from django_dhara.stats import Overview
 from django_dhara.stats.catalog import TYPES
 from django_dhara.stats.endings import Ended, dead_letters
 from django_dhara.stats.failures import LAST_CAUSE
+from django_dhara.stats.overview_data import Overview
 from django_dhara.stats.recovery import LAST_ERROR
 
 
@@ -52,5 +52,5 @@ def describe_end(database: str, overview: Overview, incident: Incident) -> str:
     if incident.kind not in TYPES:
         return ""
     names = incident.backend, incident.queue, incident.function, subject_of(incident)
-    state = overview.alive, overview.waiting or [], overview.held or []
+    state = overview.alive, overview.waiting or [], overview.held_tasks or []
     return TYPES[incident.kind].describe_end(Ended(database, *state, incident.kind, *names, incident.began_at))

@@ -144,7 +144,7 @@ class Tracker:
         """Return the incidents to announce now."""
         self._suspected = {key: each for key, each in self._suspected.items() if not self._is_over(each)}
         present = [each for each in self._suspected.values() if not each.ended_at and each.key not in self._unknown]
-        began = self._select_due(present, [each.began_at for each in present], self._after)
+        began = self._select_due(present, self._after)
         self._announced |= {incident.key: self._suspected.pop(incident.key) for incident in began}
         return began + list(self._take_worse())
 
@@ -160,15 +160,15 @@ class Tracker:
     def take_ended(self) -> list[Incident]:
         """Return the announced incidents whose end to announce now."""
         gone = [each for each in self._announced.values() if each.ended_at and each.key not in self._unknown]
-        ended = self._select_due(gone, [each.ended_at or self._now for each in gone], self._clear)
+        ended = self._select_due(gone, self._clear)
         return [self._announced.pop(incident.key) for incident in ended]
 
     def _is_over(self, incident: Incident) -> bool:
         return incident.ended_at is not None and (self._now - incident.ended_at).total_seconds() >= self._clear
 
-    def _select_due(self, incidents: list[Incident], times: list[datetime], seconds: float) -> list[Incident]:
-        """Return the incidents whose time is at least `seconds` ago, or none if it is worth waiting for the others."""
-        ages = [(self._now - time).total_seconds() for time in times]
+    def _select_due(self, incidents: list[Incident], seconds: float) -> list[Incident]:
+        """Return those that began or ended at least `seconds` ago, or none if it is worth waiting for the others."""
+        ages = [(self._now - (each.ended_at or each.began_at)).total_seconds() for each in incidents]
         seconds_left = seconds + MAX_WAIT_FACTOR * self._after - max(ages, default=0)
         if any(age < seconds < age + seconds_left for age in ages):
             return []

@@ -15,7 +15,6 @@ from typing import TypeVar
 
 from django.utils.translation import gettext as _
 
-from django_dhara import stats
 from django_dhara.alerts import evidence, outbox, wording
 from django_dhara.alerts.incidents import LEVELS, Alert, Incident, Tracker, subject_of
 from django_dhara.conf import project
@@ -23,10 +22,12 @@ from django_dhara.database import tuning
 from django_dhara.database.sql import Execute
 from django_dhara.humanize import isolate_name
 from django_dhara.models import AlertState
-from django_dhara.stats import breakers, recovery
-from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.stats import breakers, overview_data, recovery
+from django_dhara.stats.aggregates import LIMIT_SECONDS, RANGES
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.catalog import KEYS_PAUSED, TYPES
+from django_dhara.stats.current import DEPTH_LIMIT
+from django_dhara.stats.overview_data import Overview
 from django_dhara.stats.problems.checks import find_each_problem
 from django_dhara.telemetry import log_lines
 
@@ -54,7 +55,7 @@ def check(database: str) -> None:
     """Look for problems, and store a message for each channel if any has begun or ended."""
     # Use the time of the latest turn. If this process was frozen, its own turn is older than the state that it reads.
     state, turn = AlertState.objects.using(database).values_list("incidents", "checked_at").get()
-    settings, overview = project.read_with_fallbacks(), stats.overview(database, None, stats.RANGES["1h"])
+    settings, overview = project.read_with_fallbacks(), overview_data.overview(database, None, RANGES["1h"])
     if overview.slow:
         log_lines.ALERT_CHECK_SLOW.log_throttled(database, database=database, parts=", ".join(overview.slow))
     tracker = Tracker(state, turn, after=settings.alert_after_seconds, clear=settings.alert_clear_seconds)
@@ -88,17 +89,17 @@ def _with_error_class(database: str, incident: Incident) -> Incident:
 
 
 def _review_failures(
-    database: str, overview: stats.Overview, problems: dict[str, Incident], announced: list[Incident]
+    database: str, overview: Overview, problems: dict[str, Incident], announced: list[Incident]
 ) -> Iterator[Incident]:
     """Yield the failing functions that the overview misjudges, because its sums hide which runs came last."""
     listed, known = ([each for each in group if each.kind == "failing"] for group in (problems.values(), announced))
-    if not ((listed or known) and overview.facts and overview.facts.recent_history):
+    if not ((listed or known) and overview.recent_history):
         return
     runs = _read(database, partial(recovery.read_runs, database, {each.function for each in listed + known}))
     if runs is None:
         yield from (replace(each, ended_at=None) for each in known)
         return
-    current = {*overview.facts.recent_history.functions, *(each.function for each in overview.facts.lasting or ())}
+    current = {*overview.recent_history.functions, *(each.function for each in overview.lasting or ())}
     for each in listed:
         if each.function not in current and recovery.works_again(runs[each.function]):
             yield replace(each, level="note")
@@ -120,17 +121,17 @@ def _review_schedules(database: str, problems: dict[str, Incident], announced: l
 
 
 def _review_breakers(
-    overview: stats.Overview, problems: dict[str, Incident], announced: list[Incident]
+    overview: Overview, problems: dict[str, Incident], announced: list[Incident]
 ) -> Iterator[Incident]:
     """Yield the flapping breakers that have not been closed for long enough."""
-    outages = [each for held in overview.held or () for each in held.outages]
+    outages = [each for held in overview.held_tasks or () for each in held.outages]
     names = {(o.limit.backend, o.limit.name) for o in outages if o.is_recent(overview.now, breakers.FLAPPING)}
     for each in announced:
         if each.kind == "breaker_flapping" and (each.backend, subject_of(each)) in names:
             yield replace(problems.get(each.key, each), kind=each.kind, ended_at=None)
 
 
-def _with_ending(database: str, overview: stats.Overview, incident: Incident, rest: Incident | None) -> Incident:
+def _with_ending(database: str, overview: Overview, incident: Incident, rest: Incident | None) -> Incident:
     """Add how a problem has ended. `rest` is the same problem, if it goes on below `ALERT_LEVEL`."""
     if rest and (rest.kind, rest.level) != ("failing", "note"):
         return replace(incident, ending=_("The problem is less severe now. %s") % rest.sentence)
@@ -140,21 +141,21 @@ def _with_ending(database: str, overview: stats.Overview, incident: Incident, re
     return replace(incident, ending=ending)
 
 
-def _may_last(overview: stats.Overview, problems: dict[str, Incident], incident: Incident) -> bool:
+def _may_last(overview: Overview, problems: dict[str, Incident], incident: Incident) -> bool:
     """Return whether a problem that the overview does not list may still exist."""
     if incident.kind not in TYPES:
         return False
-    facts, problem_type = overview.facts, TYPES[incident.kind]
-    if facts is None or any(section in problem_type.needs for section in overview.slow):
+    problem_type = TYPES[incident.kind]
+    if any(section in problem_type.needs for section in overview.slow):
         return True
     if incident.kind in ("keeps_failing", "line_behind", "throttled", "schedule_skipping") and any(
-        incident.function in held.functions_in_outage(overview.now) for held in overview.held or ()
+        incident.function in held.functions_in_outage(overview.now) for held in overview.held_tasks or ()
     ):
         return True
     if incident.kind == "dead":  # only the newest dead tasks were read
-        return sum(group.number for group in facts.died or ()) >= stats.DEPTH_LIMIT
+        return sum(group.number for group in overview.died or ()) >= DEPTH_LIMIT
     if incident.kind == "warned":
-        return any(group.is_capped and group.kind == subject_of(incident) for group in facts.warned or ())
+        return any(group.is_capped and group.kind == subject_of(incident) for group in overview.warned or ())
     return any(
         each.kind in problem_type.hidden_by
         and each.backend == incident.backend
@@ -165,11 +166,9 @@ def _may_last(overview: stats.Overview, problems: dict[str, Incident], incident:
     )
 
 
-def _find_problems(
-    database: str, overview: stats.Overview, now: datetime, announced: list[Incident]
-) -> Iterator[Incident]:
+def _find_problems(database: str, overview: Overview, now: datetime, announced: list[Incident]) -> Iterator[Incident]:
     known_keys = {each.key for each in announced}
-    for item in find_each_problem(overview.facts) if overview.facts else ():
+    for item in find_each_problem(overview):
         kind = TYPES[item.kind].continues or item.kind
         key = json.dumps([kind, item.backend, item.queue, item.function, item.subject])
         if item.is_consequence and key not in known_keys:

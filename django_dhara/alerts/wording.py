@@ -121,15 +121,14 @@ def _by_level(incidents: list[Incident]) -> list[Incident]:
 
 def _headline(alert: Alert) -> str:
     """A phone's notification shows little more than this line, so it names what the problems are about."""
-    began, ended = len(alert.began), len(alert.ended)
-    parts = [
-        began
-        and ngettext("%s problem needs attention", "%s problems need attention", began) % began
-        + _list_subjects(alert.began),
-        ended
-        and ngettext("%s problem is resolved", "%s problems are resolved", ended) % ended + _list_subjects(alert.ended),
-    ]
-    return f"{_origin(alert)}: {', '.join(part for part in parts if part)}"
+    parts = []
+    if count := len(alert.began):
+        text = ngettext("%s problem needs attention", "%s problems need attention", count)
+        parts.append(text % count + _list_subjects(alert.began))
+    if count := len(alert.ended):
+        text = ngettext("%s problem is resolved", "%s problems are resolved", count)
+        parts.append(text % count + _list_subjects(alert.ended))
+    return f"{_origin(alert)}: {', '.join(parts)}"
 
 
 def _list_subjects(incidents: list[Incident]) -> str:

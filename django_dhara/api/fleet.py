@@ -8,7 +8,6 @@ from typing import Any
 from django.db.models import F
 from ninja import Query
 
-from django_dhara import stats
 from django_dhara.api import decision, schemas, scope
 from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS, Caller, Request
 from django_dhara.api.problems import Problem
@@ -16,6 +15,11 @@ from django_dhara.api.service import endpoint
 from django_dhara.encoding.payload import plain
 from django_dhara.operate import fleet
 from django_dhara.operate.queues import pause, resume
+from django_dhara.stats import aggregates, current
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.current import QueueBacklog
+from django_dhara.stats.record import COUNTED
+from django_dhara.stats.tally import Tally
 from django_dhara.tasks.options import check_queue
 from django_dhara.telemetry import log_lines
 
@@ -29,17 +33,17 @@ def list_queues(request: Request, query: Query[schemas.BackendQuery]) -> schemas
     backend, caller = scope.backend(query.backend), request.auth
     alias = backend.settings.database
     with scope.time_limited_transaction(alias):
-        backlogs = {row.queue: row for row in stats.waiting(alias, backend.alias)}
+        backlogs = {row.queue: row for row in current.waiting(alias, backend.alias)}
         active_counts = fleet.count_active_tasks(alias)
     active_queues = {queue for backend_alias, queue in active_counts if backend_alias == backend.alias}
     queues = []
     for name in sorted(_allowed_queues({*backlogs, *active_queues, *backend.queues, *caller.queues}, caller)):
-        backlog = backlogs.get(name, stats.QueueBacklog(backend.alias, name))
+        backlog = backlogs.get(name, QueueBacklog(backend.alias, name))
         queues.append(_serialize_queue(backlog, active_counts.get((backend.alias, name), fleet.ActiveCounts(0, 0))))
     return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
-def _serialize_queue(backlog: stats.QueueBacklog, active_counts: fleet.ActiveCounts) -> schemas.Queue:
+def _serialize_queue(backlog: QueueBacklog, active_counts: fleet.ActiveCounts) -> schemas.Queue:
     return schemas.Queue(
         name=backlog.queue,
         backend=backlog.backend,
@@ -134,8 +138,8 @@ def get_stats(request: Request, query: Query[schemas.StatsQuery]) -> schemas.Sta
     alias = backend.settings.database
     has_all_queues = decision.allows(caller, decision.AllQueues())
     with scope.time_limited_transaction(alias):
-        history = stats.history(alias, backend.alias, stats.RANGES[query.range])
-        now = schemas.Now(**stats.count_by_status(alias, backend.alias)._asdict()) if has_all_queues else None
+        history = aggregates.history(alias, backend.alias, RANGES[query.range])
+        now = schemas.Now(**current.count_by_status(alias, backend.alias)._asdict()) if has_all_queues else None
     pairs = [
         _serialize_function_stats(pair, tally)
         for pair, tally in history.pairs.items()
@@ -144,11 +148,11 @@ def get_stats(request: Request, query: Query[schemas.StatsQuery]) -> schemas.Sta
     return schemas.Stats(backend=backend.alias, range=query.range, now=now, functions=pairs)
 
 
-def _serialize_function_stats(pair: tuple[str, str], tally: stats.Tally) -> schemas.FunctionStats:
+def _serialize_function_stats(pair: tuple[str, str], tally: Tally) -> schemas.FunctionStats:
     times: dict[str, Any] = {
         f"{name}_p{percent}": percentile(percent / 100)
         for name, percentile in (("latency", tally.latency), ("run", tally.run_time))
         for percent in (50, 95, 99)
     }
-    counts: dict[str, Any] = {name: tally.counts[name] for name in stats.COUNTED}
+    counts: dict[str, Any] = {name: tally.counts[name] for name in COUNTED}
     return schemas.FunctionStats(queue=pair[0], type=pair[1], **counts, **times)

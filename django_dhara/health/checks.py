@@ -44,28 +44,6 @@ def get_valid_backends() -> list[DharaBackend]:
     return backends
 
 
-_IS_IN_RECOVERY = "/* dhara:health */ SELECT pg_is_in_recovery()"
-
-
-def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
-    """Check that the database is reachable, accepts writes, and has the migrations that this version needs.
-
-    Raises:
-        Exception: whatever `execute` raises; see `unreachable_result`.
-    """
-    [(is_standby,)] = execute(_IS_IN_RECOVERY, {})
-    reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
-    yield CheckResult("database", not is_standby, reason)
-    problem = current.find_migration_problem(execute, alias)
-    reason = problem or "all migrations are applied"
-    yield CheckResult("migrations", not problem, f"migrations of database '{alias}': {reason}")
-
-
-def unreachable_result(alias: str, error: BaseException) -> CheckResult:
-    """Return the failed check result for a database that did not respond."""
-    return CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}")
-
-
 _MAX_AGE = "coalesce(%(max_age)s::float8, lease_seconds)"
 #: Selects the healthiest matching worker. Workers that can run functions are sorted first. By default, a heartbeat is
 #: stale after one lease period, during which a live worker sends at least three.
@@ -154,18 +132,21 @@ def run_health_checks(
         try:
             results += _run_checks_on_database(connect(alias), alias, database_backends, wanted)
         except Exception as error:  # noqa: BLE001  # the project's own database engine may raise anything
-            results.append(unreachable_result(alias, error))
+            results.append(CheckResult("database", False, f"database '{alias}' is not responding: {one_line(error)}"))
     return results
 
 
 def _run_checks_on_database(
     execute: Execute, alias: str, backends: list[DharaBackend], worker_filter: WorkerFilter | None
 ) -> Iterator[CheckResult]:
-    is_healthy = True
-    for result in database(execute, alias):
-        is_healthy = is_healthy and result.is_good
-        yield result
-    if is_healthy and worker_filter is not None:
+    """Check that the database accepts writes and has this version's migrations. If so, check its workers."""
+    [(is_standby,)] = execute("/* dhara:health */ SELECT pg_is_in_recovery()", {})
+    reason = f"database '{alias}' is a read-only standby" if is_standby else f"database '{alias}' is reachable"
+    yield CheckResult("database", not is_standby, reason)
+    problem = current.find_migration_problem(execute, alias)
+    reason = problem or "all migrations are applied"
+    yield CheckResult("migrations", not problem, f"migrations of database '{alias}': {reason}")
+    if worker_filter is not None and not (is_standby or problem):
         if mismatch := find_mismatch(execute, alias):  # a new copy still has the heartbeats of the original's workers
             yield CheckResult("environment", False, mismatch)
             return

@@ -7,7 +7,6 @@ from functools import partial
 from time import monotonic
 from uuid import UUID
 
-from django_dhara import stats
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, can_use_table
 from django_dhara.durations import jitter
@@ -15,6 +14,8 @@ from django_dhara.maintenance.retention import Scan, ScanPlanner
 from django_dhara.pruning.cleanup import LOGS, STEPS, Orphans
 from django_dhara.pruning.remove import RemovalResult
 from django_dhara.states import State
+from django_dhara.stats import aggregates
+from django_dhara.stats.rollup import roll_up
 from django_dhara.unique import keys as unique_keys
 from django_dhara.worker.service import Service
 
@@ -136,12 +137,12 @@ def get_record_pruning_jobs(options: Options, *, is_thorough: bool = False) -> l
     """Return the jobs that prune everything except tasks. Each job deletes one batch per call and returns the count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
     orphans = [Orphans(table, Pruner.BATCH, is_thorough=is_thorough) for table in (STEPS, LOGS)]
-    return [stats.roll_up, summarize, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
+    return [roll_up, summarize, prune_records, bulk_changes, prune_events, prune_keys, prune_limits, *orphans]
 
 
 def summarize(execute: Execute) -> int:
     """Sum up the statistics of one past period. Returns `Pruner.BATCH` if there may be more."""
-    return Pruner.BATCH if stats.aggregates.summarize_period(execute) else 0
+    return Pruner.BATCH if aggregates.summarize_period(execute) else 0
 
 
 _DAY = 86_400

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_dhara import stats
 from django_dhara.humanize import (
     escape_invisible,
     format_capped_count,
@@ -27,12 +26,16 @@ from django_dhara.limits.explain import permits_of
 from django_dhara.limits.keys import make_limit_key, split_key
 from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.search.state_words import Pending, state_label
-from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally
+from django_dhara.stats.aggregates import Point
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.collected import format_total
-from django_dhara.stats.current import QueueBacklog, count_due_in_line, count_not_due
+from django_dhara.stats.current import COUNT_LIMIT, DEPTH_LIMIT, QueueBacklog, count_due_in_line, count_not_due
 from django_dhara.stats.limits import LimitState, PausedFunction, redact_key_value
+from django_dhara.stats.overview_data import Overview
+from django_dhara.stats.problems.phrases import describe_range
+from django_dhara.stats.record import COUNTED
 from django_dhara.stats.schedules import ScheduleOverview
+from django_dhara.stats.tally import Tally
 
 _LEVEL_MARKERS = {CRITICAL: "!", "warning": "^", "notice": "-"}
 #: The maximum number of rows in a table.
@@ -51,7 +54,7 @@ class Line(NamedTuple):
 def format_title(backend: str, overview: Overview) -> str:
     """Format the overview's title line, which shows the backend, the period and the current time."""
     now = timezone.localtime(overview.now) if timezone.is_aware(overview.now) else overview.now
-    period = _("in %s") % stats.describe_range(overview.range)
+    period = _("in %s") % describe_range(overview.range)
     return f"dhara {backend}  {period}  {now:%Y-%m-%d %H:%M:%S}"
 
 
@@ -179,7 +182,7 @@ def _queue_table(overview: Overview) -> list[str]:
     backlogs = {backlog.queue: backlog for backlog in overview.waiting or ()}
     rows = []
     for queue, tally in overview.queues.items():
-        backlog = backlogs.get(queue, stats.QueueBacklog("", queue))
+        backlog = backlogs.get(queue, QueueBacklog("", queue))
         ready = format_capped_count(backlog.ready, DEPTH_LIMIT) if backlog.is_capped else format_number(backlog.ready)
         state = _("paused") if backlog.paused_at else _format_age(overview, backlog.ready_since)
         rows.append([truncate_name(queue), ready, state, *_run_stat_cells(tally, overview)])
@@ -225,7 +228,7 @@ def _limit_table(overview: Overview) -> list[str]:
 
 
 def _all_limits(overview: Overview) -> list[LimitState]:
-    return [limit for summary in overview.held or () for limit in summary.survey.limits]
+    return [limit for summary in overview.held_tasks or () for limit in summary.survey.limits]
 
 
 def _format_limit_value(limit: LimitState) -> str:
@@ -307,7 +310,9 @@ def as_json(overview: Overview) -> dict[str, object]:
     Task counts are capped at the value of the `count_limit` key.
     """
     history = overview.past
-    paused_functions = [function for summary in overview.held or () for function in summary.survey.paused_functions]
+    paused_functions = [
+        function for summary in overview.held_tasks or () for function in summary.survey.paused_functions
+    ]
     schedules = overview.schedule_overview
     return {
         "now": overview.now,
@@ -324,8 +329,8 @@ def as_json(overview: Overview) -> dict[str, object]:
         "workers": [worker._asdict() for worker in overview.workers] if overview.workers is not None else None,
         "schedules": schedules.schedules._asdict() if schedules else None,
         "next_slots": [slot._asdict() for slot in schedules.next_slots] if schedules else None,
-        "limits": [*map(_limit_as_json, _all_limits(overview))] if overview.held else None,
-        "paused_functions": [*map(_paused_as_json, paused_functions)] if overview.held else None,
+        "limits": [*map(_limit_as_json, _all_limits(overview))] if overview.held_tasks else None,
+        "paused_functions": [*map(_paused_as_json, paused_functions)] if overview.held_tasks else None,
         "attention": [
             {
                 "kind": item.kind,
@@ -375,7 +380,7 @@ def _point_as_json(point: Point) -> dict[str, object]:
 def _tally_as_json(tally: Tally) -> dict[str, object]:
     percentiles = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
     return {
-        **{name: tally.counts[name] for name in stats.COUNTED},
+        **{name: tally.counts[name] for name in COUNTED},
         "latency_seconds": {name: tally.latency(fraction) for name, fraction in percentiles},
         "run_seconds": {name: tally.run_time(fraction) for name, fraction in percentiles},
     }

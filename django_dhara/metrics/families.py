@@ -1,6 +1,6 @@
 """Exposes a process's counters as Prometheus metric families. The counters start at zero when the process starts.
 
-The values are stored in `telemetry.counters` and in the worker's `stats.Recorder`.
+The values are stored in `telemetry.counters` and in the worker's `stats.record.Recorder`.
 
 Where the labels are known in advance, a counter is reported as 0 before its first event. Otherwise, Prometheus would
 miss the first increase.
@@ -16,8 +16,10 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from django_dhara import __version__, stats
+from django_dhara import __version__
 from django_dhara.health import checks
+from django_dhara.stats.histogram import upper_bound
+from django_dhara.stats.tally import Tally
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
 from django_dhara.worker import Worker
@@ -132,22 +134,18 @@ def enqueueable_functions() -> set[tuple[str, str, str]]:
 
 
 def _run_metrics(
-    totals: Mapping[tuple[str, str, str], stats.Counts], functions: Iterable[tuple[str, str, str]]
+    totals: Mapping[tuple[str, str, str], Tally], functions: Iterable[tuple[str, str, str]]
 ) -> Iterator[Metric]:
-    padded_totals = with_zeros(totals, functions, stats.Counts())
+    padded_totals = with_zeros(totals, functions, Tally())
     for name, text, count_name in _RUN_COUNTERS:
-        yield counter(
-            name,
-            text,
-            _FUNCTION_LABELS,
-            {labels: counts.counts.get(count_name, 0) for labels, counts in padded_totals.items()},
-        )
+        values = {labels: tally.counts[count_name] for labels, tally in padded_totals.items()}
+        yield counter(name, text, _FUNCTION_LABELS, values)
     text = "Time from when a task was due until it was claimed."
     waits = HistogramMetricFamily("dhara_task_wait_seconds", text, labels=_FUNCTION_LABELS)
     runs = HistogramMetricFamily("dhara_task_run_seconds", "Duration of runs.", labels=_FUNCTION_LABELS)
     for labels, counts in totals.items():
-        waits.add_metric(labels, _cumulative_buckets(counts.wait_histogram), counts.wait_seconds)
-        runs.add_metric(labels, _cumulative_buckets(counts.run_histogram), counts.run_seconds)
+        waits.add_metric(labels, _cumulative_buckets(counts.wait), counts.wait_seconds)
+        runs.add_metric(labels, _cumulative_buckets(counts.run), counts.run_seconds)
     yield waits
     yield runs
 
@@ -157,7 +155,7 @@ def _cumulative_buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]
     buckets: list[tuple[str, float]] = []
     for bound in _BUCKET_INDEXES:
         cumulative_count = sum(count for bucket, count in histogram.items() if bucket <= bound)
-        buckets.append((_format_bound(stats.upper_bound(bound)), cumulative_count))
+        buckets.append((_format_bound(upper_bound(bound)), cumulative_count))
     return [*buckets, ("+Inf", sum(histogram.values()))]
 
 

@@ -21,13 +21,14 @@ from django.db import Error, ProgrammingError, connections
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from django_dhara import stats
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql, tuning
 from django_dhara.database.session import Disconnected, Session
+from django_dhara.database.tuning import TooSlow
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import current, schedules, survey
+from django_dhara.stats.current import COUNT_LIMIT, DEPTH_LIMIT, HELD_SECONDS
 from django_dhara.stats.failures import read_lasting_failures
 from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.steps import waiting
@@ -112,7 +113,7 @@ class Scrape:
                 raise self._unreachable[alias]
             collect()
             self._failed[alias, part] = 0
-        except (stats.TooSlow, Error, Disconnected) as error:
+        except (TooSlow, Error, Disconnected) as error:
             if isinstance(error, Error) and connections[alias].connection is None:
                 self._unreachable[alias] = error
             self._failed[alias, part] = 1
@@ -127,12 +128,12 @@ class Scrape:
             raise ProgrammingError(problem)
 
     def _collect_tasks(self, backend: DharaBackend) -> None:
-        for status, number in stats.count_by_status(backend.settings.database, backend.alias)._asdict().items():
+        for status, number in current.count_by_status(backend.settings.database, backend.alias)._asdict().items():
             self._values["dhara_tasks"][backend.alias, status] = number
 
     def _collect_queues(self, backend: DharaBackend) -> None:
         now = current.read_time(sql.on(backend.settings.database))
-        for backlog in stats.waiting(backend.settings.database, backend.alias):
+        for backlog in current.waiting(backend.settings.database, backend.alias):
             labels = backend.alias, backlog.queue
             tasks = self._values["dhara_queue_tasks"]
             if len(tasks) >= len(_STATUSES) * counters.max_series:
@@ -149,7 +150,7 @@ class Scrape:
             paused_values[labels] = max(paused_values.get(labels, 0), backlog.paused_at is not None)
 
     def _collect_workers(self, backend: DharaBackend) -> None:
-        workers = stats.workers(backend.settings.database, backend.alias)
+        workers = current.workers(backend.settings.database, backend.alias)
         for status in ("alive", "draining", "late", "lost"):
             matching_workers = [worker for worker in workers if worker.status == status]
             self._values["dhara_workers"][backend.alias, status] = len(matching_workers)
@@ -218,7 +219,7 @@ def _probe(alias: str) -> Disconnected | None:
 #: The help text and the label names of each gauge that is read from the database.
 _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_tasks": (
-        f"Tasks by status, capped at {stats.COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
+        f"Tasks by status, capped at {COUNT_LIMIT}. Suspects are tasks that were running when a worker died.",
         ("backend", "status"),
     ),
     "dhara_tasks_failing": ("Unfinished tasks that keep failing, if there are any.", ("backend", "function")),
@@ -227,7 +228,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
         ("backend", "kind"),
     ),
     "dhara_queue_tasks": (
-        f"Waiting tasks per queue, capped at {stats.DEPTH_LIMIT} per priority. The scheduled count includes retries.",
+        f"Waiting tasks per queue, capped at {DEPTH_LIMIT} per priority. The scheduled count includes retries.",
         ("backend", "queue", "status"),
     ),
     "dhara_queue_oldest_ready_seconds": ("How long the oldest ready task has been waiting.", ("backend", "queue")),
@@ -288,5 +289,5 @@ UNION ALL
 SELECT 'dhara_oldest_snapshot_seconds', NULL, seconds FROM (
     SELECT coalesce(extract(epoch FROM statement_timestamp() - min(since)), 0) AS seconds
     FROM ({current.SNAPSHOTS}) AS holder) AS oldest
-WHERE NOT ({current.HAS_HIDDEN_SESSIONS}) OR seconds > {stats.HELD_SECONDS}
+WHERE NOT ({current.HAS_HIDDEN_SESSIONS}) OR seconds > {HELD_SECONDS}
 """

@@ -11,7 +11,7 @@ if not apps.is_installed("django_dhara"):  # clearer than Django's own error abo
     raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 
 from django_dhara.models.alerts import AlertMessage, AlertState, HeartbeatTurn
-from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
+from django_dhara.models.bounds import MAX_COUNT, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.collected import CollectedCall
 from django_dhara.models.events import Event
 from django_dhara.models.flows import Link, Sweep
@@ -20,7 +20,7 @@ from django_dhara.models.logs import RunLog
 from django_dhara.models.records import AppliedMigration, BulkChange, Environment, Origin, Submission, Token
 from django_dhara.models.retention import PruneCursor
 from django_dhara.models.schedules import Schedule, Slot
-from django_dhara.models.statistics import Aggregate, Minute, Quarter, Summary
+from django_dhara.models.statistics import Minute, Quarter, Summary
 from django_dhara.models.steps import Step
 from django_dhara.models.tasks import (
     AWAITING,
@@ -43,7 +43,6 @@ __all__ = [
     "IN_LINE",
     "LIMITED",
     "MAX_COUNT",
-    "MAX_LEASE",
     "MAX_PRIORITY",
     "MIN_PRIORITY",
     "PAUSED",
@@ -51,7 +50,6 @@ __all__ = [
     "REJOINED",
     "SUSPECTED",
     "WAITING",
-    "Aggregate",
     "AlertMessage",
     "AlertState",
     "AppliedMigration",

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 #: The raw SQL equivalents of `pending().trusted()` and `pending().suspects()`. Each has its own partial index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
-#: The raw SQL equivalents of `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` extracts a task's first limit key,
-#: using the same expression as the index `dhara_task_limited`.
+#: The raw SQL equivalents of `awaiting()` and `in_line()`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
+#: The condition of the index `dhara_task_limited`, and its expression for a task's first limit key.
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
 #: The condition of the index `dhara_task_rejoined`: limited tasks that may have joined their line after they were
 #: enqueued. BETWEEN keeps the planner from using the other indexes of held tasks instead.
@@ -77,10 +77,6 @@ class TaskQuerySet(models.QuerySet["Task"]):
         """Return the tasks that are held back by a limit, or because their function is paused."""
         return self.held().filter(awaits__isnull=True)
 
-    def limited(self) -> TaskQuerySet:
-        """Return unfinished tasks that have limit keys (the `line` column) and are not waiting for other tasks."""
-        return self.filter(line__isnull=False, awaits__isnull=True, finished_at__isnull=True)
-
     def suspects(self) -> TaskQuerySet:
         """Return the tasks that were running on a worker when it died. Such a task may have caused the crash."""
         return self.filter(lost__gt=0)
@@ -98,9 +94,6 @@ class TaskQuerySet(models.QuerySet["Task"]):
 
     def owned_by(self, worker: UUID) -> TaskQuerySet:
         return self.running().filter(worker_id=worker)
-
-    def finished(self) -> TaskQuerySet:
-        return self.filter(state__in=FINAL)
 
     def cancelable(self) -> TaskQuerySet:
         return self.filter(state__in=(*QUEUED, State.RUNNING))

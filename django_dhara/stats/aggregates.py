@@ -7,7 +7,7 @@ so the number of rows read does not grow with the number of tasks.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
@@ -20,7 +20,7 @@ from django_dhara.search.times import format_moment
 from django_dhara.stats import summaries
 from django_dhara.stats.record import COUNTED
 from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
-from django_dhara.stats.tally import Tally as Tally  # noqa: PLC0414 - it is also imported from here
+from django_dhara.stats.tally import Tally, sum_tallies
 
 #: The timeout, in seconds, for each statement that reads statistics.
 LIMIT_SECONDS = 0.9
@@ -104,13 +104,6 @@ class History:
         return dict(sorted(groups.items()))
 
 
-def sum_tallies(tallies: Iterable[Tally]) -> Tally:
-    total = Tally()
-    for tally in tallies:
-        total.add(tally)
-    return total
-
-
 def history(alias: str, backend: str | None, range_: Range) -> History:
     """Return the statistics of a range, including the current minute.
 
@@ -122,10 +115,10 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
         TooSlow: a query takes longer than `LIMIT_SECONDS`.
     """
     with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
-        window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+        window = _Window.now(execute, range_, backend)
         [workers] = _read_tallies(execute, window._replace(has_quarters=False), (("worker_id",),))
         stored = summaries.Sums(window.since, window.since, {}, {})
-        if window.has_summaries and backend is None:
+        if range_.seconds >= _HOUR and backend is None:
             stored = summaries.read(execute, window.since, range_.step)
         window.parameters.update(gap_start=stored.start, gap_end=stored.until)
         points, pairs = _read_tallies(execute, window, _POINTS_AND_PAIRS)
@@ -142,14 +135,14 @@ _POINTS_AND_PAIRS = (("point",), ("queue", "function"))
 
 def read_recent_history(execute: Execute, backend: str | None) -> History:
     """Return the last five minutes by queue and function, without points and workers. It needs `SETTINGS`."""
-    window = _Window.now(execute, RANGES["5m"], {"backend": backend, "queue": None, "function": None, "worker": None})
+    window = _Window.now(execute, RANGES["5m"], backend)
     [pairs] = _read_tallies(execute, window, (("queue", "function"),))
     return History(window.range, window.ends, [], dict(sorted(pairs.items())), {})
 
 
 def summarize_period(execute: Execute) -> bool:
     """Store the summary of one period that lacks it, and return whether there was such a period."""
-    window = _Window.now(execute, RANGES["24h"], dict.fromkeys(("backend", "queue", "function", "worker")))
+    window = _Window.now(execute, RANGES["24h"], None)
     if period := summaries.find_missing(execute):
         window.parameters.update(
             step=timedelta(minutes=1), since=period[0], gap_start=period[0], gap_end=period[0], until=period[1]
@@ -180,8 +173,7 @@ def series(
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
     with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
-        filters = {"backend": backend, "queue": queue, "function": function, "worker": worker}
-        window = _Window.now(execute, range_, filters, by_worker=by == "worker")
+        window = _Window.now(execute, range_, backend, by, queue=queue, function=function, worker=worker)
         [grouped_tallies] = _read_tallies(execute, window, ((*column, "point"),))
     tallies: dict[str, dict[datetime, Tally]] = defaultdict(dict)
     for (*name, start), tally in grouped_tallies.items():
@@ -190,26 +182,19 @@ def series(
 
 
 def totals(
-    alias: str,
-    backend: str | None,
-    range_: Range,
-    by: GroupBy,
-    *,
-    queue: str | None = None,
-    function: str | None = None,
+    alias: str, backend: str | None, range_: Range, by: GroupBy, *, queue: str | None = None
 ) -> dict[str, Tally]:
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
     with tuning.time_limit(alias, LIMIT_SECONDS, **SETTINGS) as execute:
-        filters = {"backend": backend, "queue": queue, "function": function, "worker": None}
-        window = _Window.now(execute, range_, filters, by_worker=by == "worker")
+        window = _Window.now(execute, range_, backend, by, queue=queue)
         [grouped_tallies] = _read_tallies(execute, window, ((column,),))
     return {str(name): tally for (name,), tally in sorted(grouped_tallies.items(), key=str) if name}
 
 
 def read_function_totals(execute: Execute, backend: str, range_: Range) -> dict[str, Tally]:
     """Return the totals of a range by function, for a caller that has its own connection and time limit."""
-    window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
+    window = _Window.now(execute, range_, backend)
     [tallies] = _read_tallies(execute, window, (("function",),), with_histograms=False)
     return {function: tally for (function,), tally in tallies.items()}
 
@@ -228,18 +213,20 @@ class _Window(NamedTuple):
     ends: datetime
     parameters: dict[str, Any]
     has_quarters: bool
-    has_summaries: bool
 
     @classmethod
-    def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
+    def now(
+        cls, execute: Execute, range_: Range, backend: str | None, by: GroupBy | None = None, **only: Any
+    ) -> _Window:
         step = timedelta(seconds=range_.step)
         [[now, step_start]] = execute(_NOW, {"step": step})
         since = to_utc(step_start) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
-        has_quarters = range_.seconds > _HOUR and not only["worker"] and not by_worker
+        has_quarters = range_.seconds > _HOUR and not only.get("worker") and by != "worker"
+        filters = {"backend": backend, "queue": None, "function": None, "worker": None} | only
         # The rows between `gap_start` and `gap_end` are not read.
-        parameters = {**only, "step": step, "since": since, "until": "infinity", "gap_start": since, "gap_end": since}
-        return cls(range_, since, now, parameters, has_quarters, range_.seconds >= _HOUR)
+        period = {"step": step, "since": since, "until": "infinity", "gap_start": since, "gap_end": since}
+        return cls(range_, since, now, filters | period, has_quarters)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
@@ -250,10 +237,6 @@ class _Window(NamedTuple):
             result.append(Point(start, seconds, tallies_by_start.get(start) or Tally()))
             start += step
         return result
-
-    @property
-    def source(self) -> str:
-        return f"{_MINUTES} UNION ALL {_QUARTERS}" if self.has_quarters else _MINUTES
 
 
 _NOW = f"""/* dhara:stats_now */
@@ -323,7 +306,7 @@ def _query_grouping_sets(
         # grouping() sets a bit for each column that is not in the row's set. The last column is the lowest bit.
         grouping=f"grouping({', '.join(columns)})",
         columns=", ".join(columns),
-        source=window.source,
+        source=f"{_MINUTES} UNION ALL {_QUARTERS}" if window.has_quarters else _MINUTES,
         sets=", ".join(f"({', '.join([*grouping_set, *extra_columns])})" for grouping_set in sets),
     )
     sets_by_bitmask = {}

@@ -10,8 +10,6 @@ from typing import Any, Final, Literal
 Level = Literal["harm", "warning", "notice"]
 #: The highest level. The JSON of `dhara_top` contains this value.
 CRITICAL: Final = "harm"
-#: The id of a `catalog.ProblemType`.
-Kind = str
 
 #: The maximum number of items of one kind that are listed individually.
 MAX_LISTED = 5
@@ -21,7 +19,8 @@ MAX_LISTED = 5
 class AttentionItem:
     """A problem that needs attention."""
 
-    kind: Kind
+    #: The id of a `catalog.ProblemType`.
+    kind: str
     level: Level
     #: The description, in the active language. Names are wrapped in Unicode bidi isolates; see
     #: `humanize.strip_isolates`.

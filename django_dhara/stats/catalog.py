@@ -210,10 +210,6 @@ def _more_held(count: int) -> str:
     return ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", count)
 
 
-def _describe_resumed(ended: endings.Ended) -> str:
-    return _("%s is no longer paused.") % ended.name
-
-
 _HELD = ("waiting", "limits")
 HELD_UNSERVED = ProblemType(
     "held_unserved", CRITICAL, _WORKERS, needs=(*_HELD, "workers"), remedy=_CHECK_QUEUES,
@@ -244,12 +240,9 @@ KEYS_FAILING = replace(
 )  # fmt: skip
 LIMIT_PAUSED = ProblemType(
     "limit_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
-    describe_end=_describe_resumed, describe_more=_more_held,
+    describe_end=lambda ended: _("%s is no longer paused.") % ended.name, describe_more=_more_held,
 )  # fmt: skip
-PAUSE_FORGOTTEN = ProblemType(
-    "pause_forgotten", "warning", _LIMITS, needs=_HELD, remedy=_RESUME,
-    describe_end=_describe_resumed, describe_more=_more_held, continues="limit_paused",
-)  # fmt: skip
+PAUSE_FORGOTTEN = replace(LIMIT_PAUSED, id="pause_forgotten", level="warning", continues="limit_paused")
 KEYS_PAUSED = ProblemType(
     "keys_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
     describe_end=lambda ended: _("No key of %s is paused now.") % ended.name, describe_more=_more_held,
@@ -276,19 +269,11 @@ SCHEDULE_LATE = ProblemType(
     "schedule_late", CRITICAL, _SCHEDULES, needs=("schedules", "workers"),
     describe_end=endings.describe_schedules, describe_more=_more_schedules,
 )  # fmt: skip
-SCHEDULE_SKIPPING = ProblemType(
-    "schedule_skipping", "warning", _SCHEDULES, needs=("schedules",),
-    describe_end=endings.describe_schedules, describe_more=_more_schedules,
-)  # fmt: skip
-SCHEDULE_DEAD = ProblemType(
-    "schedule_dead", "warning", Page("task_dead", _DEAD_TASKS, lambda item: {"function": item.function}),
-    needs=("schedules",),
-    describe_end=endings.describe_schedules, describe_more=_more_schedules,
-)  # fmt: skip
-SCHEDULE_MISSED = ProblemType(
-    "schedule_missed", "warning", _SCHEDULES, needs=("schedules",),
-    describe_end=endings.describe_schedules, describe_more=_more_schedules,
-)  # fmt: skip
+SCHEDULE_SKIPPING = replace(SCHEDULE_LATE, id="schedule_skipping", level="warning", needs=("schedules",))
+SCHEDULE_DEAD = replace(
+    SCHEDULE_SKIPPING, id="schedule_dead", page=Page("task_dead", _DEAD_TASKS, lambda item: {"function": item.function})
+)
+SCHEDULE_MISSED = replace(SCHEDULE_SKIPPING, id="schedule_missed")
 UNHEARD = ProblemType(
     "unheard", "notice", Page("event_changelist", gettext_lazy("Events"), lambda item: {"q": item.subject}),
     needs=("schedules",),

@@ -107,13 +107,14 @@ def count_by_status_and_queue(alias: str, backend: str | None) -> tuple[StatusCo
             ready, scheduled = _capped_count(tasks.ready().trusted()), _capped_count(tasks.scheduled().trusted())
             queues.update(tasks.running().order_by().values_list("queue", flat=True)[:COUNT_LIMIT])
             running = queues.total()
+        awaiting = execute(_AWAITING, {"backend": backend, "most": MAX_AWAITING})
         counts = StatusCounts(
             ready=ready,
             scheduled=scheduled,
             running=running,
             suspects=_capped_count(tasks.pending().suspects()),
             dead=_capped_count(tasks.dead_letters().filter(finished_at__isnull=False)),
-            awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT),
+            awaiting=min(sum(row[2] for row in awaiting), COUNT_LIMIT),
             in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count(),
         )
     return counts, queues
@@ -324,10 +325,6 @@ WHERE %(backend)s::text IS NULL OR backend = %(backend)s
 """
 
 
-def _count_awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
-    return sql.on(alias)(_AWAITING, {"backend": backend, "most": MAX_AWAITING})
-
-
 class WorkerInfo(NamedTuple):
     """A worker that is running, has a late heartbeat, or was lost within `LOST_SECONDS`; see `fleet.Status`."""
 
@@ -373,18 +370,15 @@ def is_alive_sql(max_age: str = "lease_seconds") -> str:
 _LOST_AFTER = f"greatest(lease_seconds * {fleet.LOST_LEASES}, {fleet.LOST_SECONDS})"
 #: Selects the workers that are reported, with the status that `fleet.with_status` gives them in the ORM. Sorting the
 #: statuses alphabetically puts running workers first and lost workers last.
-REPORTED_WORKERS = f"""
-    SELECT *, CASE WHEN NOT {is_alive_sql(_LOST_AFTER)} THEN 'lost' WHEN NOT {is_alive_sql()} THEN 'late'
-                   WHEN draining_at IS NOT NULL OR version ~ '{fleet.REFUSED_VERSIONS}' THEN 'draining'
-                   ELSE 'alive' END AS status
-    FROM dhara_worker
-    WHERE (%(backend)s::text IS NULL OR backend = %(backend)s)
-      AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}
-    ORDER BY status, heartbeat_at DESC"""
 _WORKERS = f"""/* dhara:stats_workers */
-SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at, status,
-       version
-FROM ({REPORTED_WORKERS} LIMIT %(most)s) AS worker
+SELECT id, backend, name, host, pid, queues::text, exclude_queues::text, concurrency, started_at, heartbeat_at,
+       CASE WHEN NOT {is_alive_sql(_LOST_AFTER)} THEN 'lost' WHEN NOT {is_alive_sql()} THEN 'late'
+            WHEN draining_at IS NOT NULL OR version ~ '{fleet.REFUSED_VERSIONS}' THEN 'draining'
+            ELSE 'alive' END AS status, version
+FROM dhara_worker
+WHERE (%(backend)s::text IS NULL OR backend = %(backend)s)
+  AND {is_alive_sql(f"greatest({_LOST_AFTER}, {LOST_SECONDS})")}
+ORDER BY status, heartbeat_at DESC LIMIT %(most)s
 """
 
 

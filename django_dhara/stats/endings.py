@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -24,8 +25,8 @@ class Ended(NamedTuple):
 
     database: str
     alive: list[WorkerInfo]
-    waiting: list[QueueBacklog]
-    held: list[HeldSummary]
+    waiting: Sequence[QueueBacklog]
+    held: Sequence[HeldSummary]
     kind: str
     backend: str
     queue: str

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_dhara.database import tuning
 from django_dhara.database.link_sql import DEAD
 from django_dhara.database.sql import Execute, array
 from django_dhara.flows.explain import OldestTask, find_oldest
@@ -17,6 +18,7 @@ from django_dhara.limits import rules
 from django_dhara.limits.keys import make_limit_key, split_line
 from django_dhara.models import PAUSED
 from django_dhara.stats import breakers, current, limits
+from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.stats.limits import LimitsSummary, PauseInfo
 from django_dhara.stats.throttled import find_throttled
@@ -80,7 +82,7 @@ def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collec
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
-    with limits.time_limited_executor(alias) as execute:
+    with tuning.time_limit(alias, LIMIT_SECONDS, jit="off") as execute:
         backends = [backend] if backend else sorted({*with_held_tasks, *(row[0] for row in execute(_BACKENDS, {}))})
         return [read_held_summary(execute, backend_alias) for backend_alias in backends]
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import NamedTuple
 from uuid import UUID
 
@@ -36,6 +37,10 @@ class Line(NamedTuple):
     #: The `run_at` of the first task in the group.
     run_at: datetime
     is_due: bool
+
+    @property
+    def due_since(self) -> datetime | None:
+        return self.run_at if self.is_due else None
 
 
 class Depth(NamedTuple):
@@ -99,16 +104,13 @@ def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Ba
 
     If `name` is given, return only the backlogs under that limit, and read more task groups for each backlog.
     """
-    result = _read_lanes(
-        execute, backend, dict(list(claim_planner.waiting_lanes(execute, backend).items())[:LANES]), MAX_SUMMARY_LINES
-    )
+    paused = dict(islice(claim_planner.waiting_lanes(execute, backend).items(), LANES))
+    result = _read_lanes(execute, backend, paused, MAX_SUMMARY_LINES)
     if name is None:
         return result
     result = [backlog for backlog in result if name in backlog.names]
     if any(backlog.has_more_lines for backlog in result):
-        return _read_lanes(
-            execute, backend, {backlog.lane: backlog.is_queue_paused for backlog in result}, MAX_DETAIL_LINES
-        )
+        return _read_lanes(execute, backend, {each.lane: each.is_queue_paused for each in result}, MAX_DETAIL_LINES)
     return result
 
 
@@ -125,13 +127,9 @@ def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], max
     for lane, lines, count, quota in zip(lanes, first_tasks, counts, quotas, strict=True):
         if lines:
             names = frozenset(split_key(key)[0] for line in lines for key in split_line(line.text))
-            depth = Depth(count, count == max_count, _due_since(lines[0]))
+            depth = Depth(count, count == max_count, lines[0].due_since)
             result.append(Backlog(lane, paused[lane], depth, names, lines, has_more_lines=len(lines) == quota))
     return result
-
-
-def _due_since(line: Line) -> datetime | None:
-    return line.run_at if line.is_due else None
 
 
 def _divide_budget(budget: int, requested: Sequence[int]) -> list[int]:
@@ -166,13 +164,12 @@ def count_line_depths(execute: Execute, backend: str, lines: Sequence[Line]) -> 
 
     Groups after the first `COUNTED_LINES` are reported as "one or more".
     """
-    depths = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
+    depths = {line: Depth(1, is_capped=True, since=line.due_since) for line in lines}
     if lines_to_count := lines[:COUNTED_LINES]:
         max_count = min(COUNT_LIMIT, COUNTED_TASKS // len(lines_to_count))
-        for line, (count,) in zip(
-            lines_to_count, execute(_COUNT_LINES, _line_parameters(backend, lines_to_count, max_count)), strict=True
-        ):
-            depths[line] = Depth(count, count == max_count, _due_since(line))
+        rows = execute(_COUNT_LINES, _line_parameters(backend, lines_to_count, max_count))
+        for line, (count,) in zip(lines_to_count, rows, strict=True):
+            depths[line] = Depth(count, count == max_count, line.due_since)
     return depths
 
 

@@ -1,6 +1,6 @@
 """The current state of limits: their effective values, the tasks that hold or wait for slots, and the pauses.
 
-    with time_limited_executor(database) as execute:
+    with tuning.time_limit(database, seconds, jit="off") as execute:  # JIT would take longer than the statements
         summarize_limits(execute, backend)          # all limits, and the paused functions
         read_limit_detail(execute, backend, "pdf")  # one limit with its keys and tasks
 
@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from datetime import datetime
+from itertools import chain
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from django_dhara.access import redaction
-from django_dhara.database import sql, tuning
+from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities, KeyCapacity
@@ -28,7 +28,6 @@ from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import DeclaredLimit, Rule
 from django_dhara.models import PAUSED
 from django_dhara.stats import limit_backlog, throttled
-from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.tasks import registry
 
@@ -40,17 +39,6 @@ MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 #: The status of a limit or a key. "full" means that all slots are taken, or that the rate limit has been reached.
 #: "open" means that tasks may start, so it is the opposite of "breaker_open".
 Status = Literal["open", "full", "throttled", "paused", "breaker_open", "recovering"]
-
-
-def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> AbstractContextManager[Execute]:
-    """Provide a function that runs statements with a time limit.
-
-    JIT compilation is disabled, because it would take longer than the statements themselves.
-
-    Raises:
-        TooSlow: a statement takes longer than `seconds`.
-    """
-    return tuning.time_limit(database, seconds, jit="off")
 
 
 def redact_key_value(name: str, value: str) -> str | None:
@@ -323,11 +311,7 @@ def read_limit_detail(
         not value and bool(values) and (is_partial or len(values) >= MAX_KEYS),
         _read_slot_holders(execute, limit, value, tasks),
         _read_waiting_tasks(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
-        [
-            paused_function
-            for paused_function in _paused_functions(execute, backend, lanes)
-            if paused_function.function in limit.functions
-        ],
+        [paused for paused in _paused_functions(execute, backend, lanes) if paused.function in limit.functions],
         sorted({backlog.lane.queue for backlog in lanes if backlog.is_queue_paused}),
     )
 
@@ -363,9 +347,7 @@ def _read_key_states(
         return []
     capacities = Capacities(execute, limit.backend, {limit.name: limit.rule}, keys)
     overrides = _read_overrides(execute, limit.backend, list(keys))
-    depths = limit_backlog.count_line_depths(
-        execute, limit.backend, [line for key_lines in lines.values() for line in key_lines]
-    )
+    depths = limit_backlog.count_line_depths(execute, limit.backend, list(chain(*lines.values())))
     states, outages = [], find_outages(execute, capacities)
     for key, value in keys.items():
         waiting_depth = sum_depths([Depth(0, is_partial), *(depths[line] for line in lines[value])])

@@ -13,43 +13,31 @@ from django_dhara.conf import Options
 from django_dhara.database import origin, sql, tuning
 from django_dhara.database.tuning import TooSlow
 from django_dhara.stats import aggregates, current, failures
-from django_dhara.stats.aggregates import RANGES, History, Range, Tally
+from django_dhara.stats.aggregates import RANGES, Range
 from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.catalog import RECENT_HISTORY_SECTION, STATUS_COUNTS_SECTION
-from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
-from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
+from django_dhara.stats.current import WorkerInfo
+from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.stats.problems.checks import find_attention_items
 from django_dhara.stats.problems.facts import Facts
 from django_dhara.stats.problems.functions import find_failures
-from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
+from django_dhara.stats.schedules import read_schedule_overview
+from django_dhara.stats.tally import Tally
 from django_dhara.stats.warned import count_recently_warned
 from django_dhara.tasks import registry
 
 _Section = TypeVar("_Section")
 
 
-@dataclass(slots=True)
-class Overview:
-    """The statistics for a period, the current state, and the problems that need attention.
+@dataclass(frozen=True, slots=True)
+class Overview(Facts):
+    """The statistics for a period, the current state, and the problems that need attention."""
 
-    A field is None if its data took too long to load.
-    """
-
-    now: datetime
-    range: Range
-    past: History | None = None
-    status_counts: StatusCounts | None = None
-    waiting: list[QueueBacklog] | None = None
-    workers: list[WorkerInfo] | None = None
-    schedule_overview: ScheduleOverview | None = None
     attention: list[AttentionItem] = field(default_factory=list)
     #: Whether PostgreSQL hides the sessions of other roles. If so, a session that blocks vacuum may go unreported.
     hides_sessions: bool = False
     #: The names of the sections that took too long to load.
     slow: list[str] = field(default_factory=list)
-    held: list[HeldSummary] | None = None
-    #: The data in which `attention` was found.
-    facts: Facts | None = None
     running_by_queue: Mapping[str, int] = field(default_factory=dict)
 
     @property
@@ -82,46 +70,39 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
         alias: the database alias.
         backend: include only this backend; None includes all backends in the database.
     """
-    now = current.read_time(sql.on(alias))
-    data = Overview(now, range_)
-    data.past = load_section(data.slow, "past", lambda: aggregates.history(alias, backend, range_))
-    counts = load_section(data.slow, STATUS_COUNTS_SECTION, lambda: current.count_by_status_and_queue(alias, backend))
-    if counts:
-        data.status_counts, data.running_by_queue = counts
-    data.waiting = load_section(data.slow, "waiting", lambda: current.waiting(alias, backend))
-    data.workers = load_section(data.slow, "workers", lambda: current.workers(alias, backend))
-    backends_with_held = {queue.backend for queue in data.waiting or () if queue.held}
-    data.held = load_section(data.slow, "limits", lambda: read_held_summaries(alias, backend, backends_with_held))
-    read = partial(_read_section, data.slow, alias)
-    data.schedule_overview = read("schedules", read_schedule_overview, backend)
-    data.hides_sessions = bool(read("holders", current.hides_sessions))
-    recent_history = data.past
-    if range_ != RANGES["5m"]:
-        recent_history = read(RECENT_HISTORY_SECTION, aggregates.read_recent_history, backend, **aggregates.SETTINGS)
-    options = current.options_of(alias, backend)
-    facts = Facts(
+    now, options = current.read_time(sql.on(alias)), current.options_of(alias, backend)
+    slow: list[str] = []
+    read = partial(_read_section, slow, alias)
+    past = load_section(slow, "past", lambda: aggregates.history(alias, backend, range_))
+    counts = load_section(slow, STATUS_COUNTS_SECTION, lambda: current.count_by_status_and_queue(alias, backend))
+    waiting = load_section(slow, "waiting", lambda: current.waiting(alias, backend))
+    backends_with_held = {queue.backend for queue in waiting or () if queue.held}
+    read_recent = partial(read, RECENT_HISTORY_SECTION, aggregates.read_recent_history, backend, **aggregates.SETTINGS)
+    data = Overview(
         now=now,
         range=range_,
-        past=data.past,
-        status_counts=data.status_counts,
-        waiting=data.waiting,
-        workers=data.workers,
+        slow=slow,
+        past=past,
+        status_counts=counts[0] if counts else None,
+        running_by_queue=counts[1] if counts else {},
+        waiting=waiting,
+        workers=load_section(slow, "workers", lambda: current.workers(alias, backend)),
+        held_tasks=load_section(slow, "limits", lambda: read_held_summaries(alias, backend, backends_with_held)),
+        schedule_overview=read("schedules", read_schedule_overview, backend),
+        hides_sessions=bool(read("holders", current.hides_sessions)),
+        recent_history=past if range_ == RANGES["5m"] else read_recent(),
         died=read("died", current.count_recently_dead, backend, range_.seconds),
         holders=read("holders", current.find_snapshot_holders),
-        recent_history=recent_history,
-        schedule_overview=data.schedule_overview,
-        held_tasks=data.held,
         overdue=read("leases", _count_overdue_leases, options),
         warned=read("warnings", count_recently_warned, backend, range_.seconds),
         lasting=read("lasting", _read_lasting_failures, options, jit="off"),
         is_copy=read("origin", origin.is_copy),
         is_missing=partial(is_missing, alias),
     )
-    functions = {failure.function for failure in find_failures(facts)}
+    functions = {failure.function for failure in find_failures(data)}
     failed_runs = read("errors", failures.read_failed_runs, backend, functions, range_.seconds, jit="off")
-    data.facts = replace(facts, failed_runs=failed_runs)
-    data.attention = find_attention_items(data.facts)
-    return data
+    data = replace(data, failed_runs=failed_runs)
+    return replace(data, attention=find_attention_items(data))
 
 
 def _read_section(slow: list[str], alias: str, name: str, read: Callable[..., Any], *args: Any, **settings: str) -> Any:

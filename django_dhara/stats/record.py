@@ -9,14 +9,13 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.states import State
-from django_dhara.stats.histogram import bucket
+from django_dhara.stats.tally import Tally, sum_tallies
 from django_dhara.telemetry import counters
 
 
@@ -60,50 +59,6 @@ def events_for_ending(claim: Claim, ending: Ending, state: State, backend: str) 
         yield Event(backend, claim.queue, claim.function, "dead")
 
 
-@dataclass(slots=True)
-class Counts:
-    """The counts and durations for one function in one queue."""
-
-    counts: dict[str, int] = field(default_factory=lambda: defaultdict(int))
-    run_seconds: float = 0.0
-    wait_seconds: float = 0.0
-    run_histogram: dict[int, int] = field(default_factory=lambda: defaultdict(int))
-    wait_histogram: dict[int, int] = field(default_factory=lambda: defaultdict(int))
-
-    def add(self, event: Event) -> None:
-        self.count(event.what, event.run_seconds, event.wait_seconds)
-
-    def count(self, what: str, run_seconds: float | None, wait_seconds: float | None) -> None:
-        self.counts[what] += 1
-        if run_seconds is not None:
-            self.run_seconds += run_seconds
-            self.run_histogram[bucket(run_seconds)] += 1
-        if wait_seconds is not None:
-            self.wait_seconds += wait_seconds
-            self.wait_histogram[bucket(wait_seconds)] += 1
-
-    def plus(self, other: Counts) -> Counts:
-        """Return a new object with the sum of these counts and `other`."""
-        return Counts(
-            _add_counts(self.counts, other.counts),
-            self.run_seconds + other.run_seconds,
-            self.wait_seconds + other.wait_seconds,
-            _add_counts(self.run_histogram, other.run_histogram),
-            _add_counts(self.wait_histogram, other.wait_histogram),
-        )
-
-
-K = TypeVar("K")
-
-
-def _add_counts(first: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
-    """Return the sum of two mappings of counts. Both are copied first, because another thread may be updating them."""
-    total = dict(first)
-    for key, number in dict(other).items():
-        total[key] = total.get(key, 0) + number
-    return total
-
-
 #: The names of the count columns and of the histogram columns in `Minute` and `Quarter`.
 COUNTED = ("completed", "failed", "dead", "canceled", "lost", "snoozed", "interrupted")
 HISTOGRAMS = ("run_histogram", "wait_histogram")
@@ -111,7 +66,6 @@ HISTOGRAMS = ("run_histogram", "wait_histogram")
 
 #: A (backend, queue, function) tuple.
 Key = tuple[str, str, str]
-_EMPTY_COUNTS = Counts()
 
 
 class Recorder:
@@ -119,13 +73,14 @@ class Recorder:
 
     def __init__(self, worker: UUID) -> None:
         self._worker = worker
-        self._counts: dict[Key, Counts] = defaultdict(Counts)
+        self._counts: dict[Key, Tally] = defaultdict(Tally)
         #: The saved counts and the unsaved counts. They share one attribute, so that the metrics thread always reads a
         #: consistent pair.
-        self._state: tuple[Mapping[Key, Counts], Mapping[Key, Counts]] = {}, self._counts
+        self._state: tuple[Mapping[Key, Tally], Mapping[Key, Tally]] = {}, self._counts
 
     def add(self, event: Event) -> None:
-        self._counts[event.backend, event.queue, event.function].add(event)
+        tally = self._counts[event.backend, event.queue, event.function]
+        tally.count(event.what, event.run_seconds, event.wait_seconds)
 
     def count_completed(self, backend: str, claim: Claim, seconds: float | None) -> None:
         """Count a successful run. This is faster than `add`, because it does not create an `Event`."""
@@ -143,14 +98,14 @@ class Recorder:
             "function": [key[2] for key in keys],
             "run_seconds": [c.run_seconds for c in counts],
             "wait_seconds": [c.wait_seconds for c in counts],
-            "run_histogram": [json.dumps(c.run_histogram) for c in counts],
-            "wait_histogram": [json.dumps(c.wait_histogram) for c in counts],
+            "run_histogram": [json.dumps(c.run) for c in counts],
+            "wait_histogram": [json.dumps(c.wait) for c in counts],
         }
         execute(_FLUSH, parameters | {name: [c.counts[name] for c in counts] for name in COUNTED})
-        sums, self._counts = self.totals(), defaultdict(Counts)
+        sums, self._counts = self.totals(), defaultdict(Tally)
         self._state = sums, self._counts
 
-    def totals(self) -> dict[Key, Counts]:
+    def totals(self) -> dict[Key, Tally]:
         """Return the totals since the worker started, by backend, queue and function. This method is thread-safe.
 
         Once the limit on metric series is reached, new queues and functions are counted as "other".
@@ -161,7 +116,7 @@ class Recorder:
             name: Key = (
                 key if key in sums or len(sums) < counters.max_series else (key[0], counters.OTHER, counters.OTHER)
             )
-            sums[name] = sums.get(name, _EMPTY_COUNTS).plus(counts)
+            sums[name] = sum_tallies([sums.get(name, Tally()), counts])
         return sums
 
 

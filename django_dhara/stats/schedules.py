@@ -87,11 +87,6 @@ ORDER BY due_at, name LIMIT {NEXT}
 """
 
 
-def next_slots(execute: Execute, backend: str | None) -> list[UpcomingSlot]:
-    """Return the next few upcoming slots."""
-    return [UpcomingSlot(*row) for row in execute(_NEXT, {"backend": backend})]
-
-
 class ScheduleProblem(NamedTuple):
     """A group of schedules that have the same function and the same problem.
 

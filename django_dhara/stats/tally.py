@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, tzinfo
 from typing import Any
 
 from django_dhara.database.times import to_utc
-from django_dhara.stats.histogram import percentile
+from django_dhara.stats.histogram import bucket, percentile
 
 
 @dataclass(slots=True)
@@ -58,9 +59,19 @@ class Tally:
         """
         return percentile(self.wait, share)
 
+    def count(self, what: str, run_seconds: float | None, wait_seconds: float | None) -> None:
+        self.counts[what] += 1
+        if run_seconds is not None:
+            self.run_seconds += run_seconds
+            self.run[bucket(run_seconds)] += 1
+        if wait_seconds is not None:
+            self.wait_seconds += wait_seconds
+            self.wait[bucket(wait_seconds)] += 1
+
     def add(self, other: Tally) -> None:
+        """Add another tally. Its counters are copied first, because another thread may be updating them."""
         for target, source in ((self.counts, other.counts), (self.run, other.run), (self.wait, other.wait)):
-            for key, count in source.items():  # Counter.update() takes 50% longer
+            for key, count in dict(source).items():  # Counter.update() takes 50% longer
                 target[key] += count  # type: ignore[index]
         self.run_seconds += other.run_seconds
         self.wait_seconds += other.wait_seconds
@@ -84,3 +95,10 @@ class Tally:
         if since:
             time = datetime.fromtimestamp(since, zone)
             self.failing_since = min(time, self.failing_since or time)
+
+
+def sum_tallies(tallies: Iterable[Tally]) -> Tally:
+    total = Tally()
+    for tally in tallies:
+        total.add(tally)
+    return total

@@ -1,6 +1,6 @@
 """In-memory counters for the metrics of this process.
 
-Individual runs are not counted here, because a worker's `stats.Recorder` aggregates settled runs. These counters are
+Individual runs are not counted here, because a worker's `Recorder` aggregates settled runs. These counters are
 for enqueued tasks, and for rare or batched events: SQL statements, lost leases, rescued tasks and new connections.
 """
 

@@ -20,7 +20,7 @@ from uuid import UUID
 import psycopg
 from django.dispatch import Signal
 
-from django_dhara import signals, stats
+from django_dhara import signals
 from django_dhara.conf import Options
 from django_dhara.database import spare_connections
 from django_dhara.database.environment import RECHECK_SECONDS, EnvironmentGuard
@@ -35,6 +35,7 @@ from django_dhara.run.connections import isolation
 from django_dhara.run.host import output
 from django_dhara.run.processes.child_starter import ChildStarter
 from django_dhara.states import State
+from django_dhara.stats.record import Event, Recorder
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.claim.listening import ListeningSession
 from django_dhara.worker.claims import ClaimCoordinator
@@ -154,7 +155,7 @@ class Worker:
         """Create the parts that claim tasks, run them, settle them and renew their leases."""
         options = self.options
         self._reports = Reports(self._waker.wake)
-        self._recorder = stats.Recorder(self.id)
+        self._recorder = Recorder(self.id)
         self._runs = ClaimedRuns(
             self.id, self.backend, options, self._reports, waker=self._waker, fail=self.fail, starter=starter
         )
@@ -564,7 +565,7 @@ class Worker:
         """Record statistics and send signals for the tasks that this process's reaper has rescued."""
         for task in rescued:
             for outcome in ("lost", "dead") if task.state is State.DEAD else ("lost",):
-                self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, outcome))
+                self._recorder.add(Event(self.wanted.backend, task.queue, task.function, outcome))
             counters.RESCUED.add(self.wanted.backend, task.queue)
         self._runs.run_on_signal_thread(
             *announcements.rescued_task_signals(type(self.backend), self.options.database, rescued, self._runs.floods)

@@ -23,7 +23,7 @@ from uuid import UUID
 
 import psycopg
 
-from django_dhara import lifecycle, stats
+from django_dhara import lifecycle
 from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
@@ -35,6 +35,7 @@ from django_dhara.run import announcements
 from django_dhara.run.state import Run
 from django_dhara.signals import has_active_receivers
 from django_dhara.states import FINAL, Completed, Error, HandedBack, Lost, Snoozed, State
+from django_dhara.stats.record import Recorder, events_for_ending
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 from django_dhara.worker.settle.batch_size import BatchSize
@@ -79,7 +80,7 @@ class Settler:
         worker: UUID,
         runs: ClaimedRuns,
         reports: Reports,
-        recorder: stats.Recorder,
+        recorder: Recorder,
         settle_thread: SettleThread,
         options: Options,
         *,
@@ -299,7 +300,7 @@ class Settler:
             if error := getattr(ending.outcome, "error", None):
                 log_lines.FAILED_AFTER_COMMIT.log(task_id=run.claim.id, error_class=error.class_path)
         warn_before_retry(run, ending.outcome, state, run.effects.function)
-        for event in stats.events_for_ending(run.claim, ending, state, run.alias):
+        for event in events_for_ending(run.claim, ending, state, run.alias):
             self._failed += event.what == "failed"
             self._recorder.add(event)
         if isinstance(ending.outcome, Lost):

@@ -8,13 +8,14 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 
-from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, stats, task
+from django_dhara import Unique, batch, cancel, chain, every, limits, schedules, task
 from django_dhara.database.tuning import TooSlow
 from django_dhara.limits import rules
 from django_dhara.models import Attempt, BulkChange, Schedule, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse
 from django_dhara.states import State
+from django_dhara.stats import current
 from django_dhara.testing import run_all, run_one
 from tests.app.jobs import part, split
 from tests.app.limited import PDF, render
@@ -263,5 +264,5 @@ def test_the_overview_reports_a_queue_whose_only_tasks_were_rescued_from_its_dea
 
 def test_such_a_queue_has_waited_only_since_the_rescue():
     an_attempt(a_task(queue="solo", lost=1, lease=1, run_at=ago(3600)), lease=1, ended_at=ago(40))
-    [queue] = stats.waiting("default", None)
+    [queue] = current.waiting("default", None)
     assert queue.suspects_since == Attempt.objects.get().ended_at

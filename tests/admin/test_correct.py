@@ -12,7 +12,7 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.db import connections, transaction
 
-from django_dhara import cancel, revive, send, stats, task
+from django_dhara import cancel, revive, send, task
 from django_dhara.admin import TaskAdmin
 from django_dhara.admin.run_pages import correcting
 from django_dhara.admin.task_list.consequences import refuse_repeats
@@ -21,6 +21,7 @@ from django_dhara.mail.tasks import send_email
 from django_dhara.models import Link, Task
 from django_dhara.operate.tasks import change
 from django_dhara.states import State
+from django_dhara.stats import current
 from django_dhara.testing import run_all
 from tests.app import corrected
 from tests.app.corrected import check_out, fetch_rate, fulfill, pay, pay_atomically, price, rent, weigh, weigh_by_id
@@ -188,7 +189,7 @@ def is_a_problem(client, dead):
         bool(client.get(f"{LIST}dead/", {"function": dead.function}).context["groups"]),
         "still dead" in shown(overview),
         any(card.kind == "critical" for card in overview.context["cards"] if card.label == "Dead tasks"),
-        bool(stats.count_by_status("default", None).dead),
+        bool(current.count_by_status("default", None).dead),
     ]
     assert len(set(answers)) == 1, answers
     return answers.pop()

@@ -13,13 +13,14 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
-from django_dhara import stats
 from django_dhara.admin.drawing import sparkline
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.worker_pages import worker_data
+from django_dhara.database.tuning import TooSlow
 from django_dhara.models import Command, Queue, Task
 from django_dhara.operate import queues as operations
 from django_dhara.states import State
+from django_dhara.stats import aggregates, current
 from tests.support import plans
 from tests.support.admin import a_client, a_worker, is_not_pressed, messages, page_of, second_database, shown  # noqa: F401
 from tests.support.minutes import a_crew, a_minute, an_afternoon
@@ -126,18 +127,18 @@ def test_suspects_are_counted_next_to_ready_tasks(client):
 def test_a_capped_count_is_marked_with_a_plus(client, monkeypatch):
     for _ in range(5):
         a_task(queue="mail", run_at=ahead(60))
-    real = stats.waiting
-    monkeypatch.setattr(stats, "waiting", lambda *args: [w._replace(is_capped=True) for w in real(*args)])
+    real = current.waiting
+    monkeypatch.setattr(current, "waiting", lambda *args: [w._replace(is_capped=True) for w in real(*args)])
     assert "mail ! Not served 0 – 5+" in shown(client.get(LIST))
 
 
 def test_slow_parts_are_reported_and_the_rest_is_shown(client, monkeypatch):
     def slow(*args, **kwargs):
-        raise stats.TooSlow
+        raise TooSlow
 
     a_task(queue="mail")
-    for name in ("series", "totals", "workers"):
-        monkeypatch.setattr(stats, name, slow)
+    for module, name in (aggregates, "series"), (aggregates, "totals"), (current, "workers"):
+        monkeypatch.setattr(module, name, slow)
     body = shown(client.get(LIST))
     assert "took too long to load" in body
     assert "mail" in body

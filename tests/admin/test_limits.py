@@ -6,8 +6,9 @@ from unittest.mock import Mock
 import pytest
 from django.contrib.admin.models import LogEntry
 
-from django_dhara import enqueue_many, limits, stats
+from django_dhara import enqueue_many, limits
 from django_dhara.admin.limit_pages import limit_admin
+from django_dhara.database.tuning import TooSlow
 from django_dhara.limits import rules
 from django_dhara.models import Override
 from tests.app.limited import API, LEDGER, PDF, book, call, render
@@ -162,6 +163,6 @@ def test_keys_have_pages_and_a_search(client, monkeypatch):
 
 
 def test_pages_say_what_took_too_long(client, monkeypatch):
-    monkeypatch.setattr("django_dhara.stats.limit_backlog.backlogs", Mock(side_effect=stats.TooSlow))
+    monkeypatch.setattr("django_dhara.stats.limit_backlog.backlogs", Mock(side_effect=TooSlow))
     page = client.get(page_of("pdf"), follow=True)
     assert (messages(page), page.context["is_slow"]) == (["The limit pdf took too long to load."], True)

@@ -13,13 +13,14 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.urls import resolve, reverse
 
-from django_dhara import stats
 from django_dhara.admin.registration import PAGES
 from django_dhara.admin.task_list import change_list
 from django_dhara.admin_urls import AdminUrls
 from django_dhara.models import CollectedCall, Link, RunLog, Task
 from django_dhara.search import results, sources
 from django_dhara.states import RESOLVED
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.stats.catalog import TYPES
 from tests.browser.office import _warehouse, office  # noqa: F401
 from tests.browser.pages import examples, pages  # noqa: F401
@@ -134,7 +135,7 @@ def agrees(number, response):
 @pytest.mark.parametrize(
     "url",
     [
-        *(f"{OVERVIEW}?range={name}" for name in stats.RANGES),
+        *(f"{OVERVIEW}?range={name}" for name in RANGES),
         *(f"{OVERVIEW}{model._meta.model_name}/" for model in PAGES),
         f"{OVERVIEW}task/dead/",
         f"{OVERVIEW}queue/default_3Amail/change/",
@@ -162,7 +163,7 @@ def test_each_number_opens_a_list_of_that_size(url):
 
 @pytest.mark.usefixtures("_backlog")
 def test_each_problem_finds_its_tasks_behind_a_backlog():
-    client, items = a_client(superuser=True), stats.overview("default", None, stats.RANGES["1h"]).attention
+    client, items = a_client(superuser=True), overview_data.overview("default", None, RANGES["1h"]).attention
     with_tasks = {kind for kind, each in TYPES.items() if each.page and each.page.view == "task_changelist"}
     assert with_tasks <= {item.kind for item in items}, "Add the new kind of problem to `_troubles`."
     # These two count failed runs and blocked tasks.
@@ -177,7 +178,9 @@ def test_each_problem_finds_its_tasks_behind_a_backlog():
 def test_a_flood_of_other_failures_does_not_hide_a_failing_function():
     for _ in range(BACKLOG):
         an_attempt(put("COMPLETED", function=NOISE))
-    [item] = [item for item in stats.overview("default", None, stats.RANGES["1h"]).attention if item.kind == "failing"]
+    [item] = [
+        item for item in overview_data.overview("default", None, RANGES["1h"]).attention if item.kind == "failing"
+    ]
     response = a_client(superuser=True).get(AdminUrls("default").of(item)[0])
     assert size_of(response) == (3, True), "Only the completed task is out of reach, and the list admits it."
 
@@ -186,7 +189,7 @@ def test_a_flood_of_other_failures_does_not_hide_a_failing_function():
 def test_a_problem_of_one_backend_lists_only_its_tasks(settings):
     settings.TASKS = dict.fromkeys(("default", "other"), settings.TASKS["default"])
     put("PENDING", DAY, queue="mail", backend="other")
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     [item] = [item for item in items if item.kind == "behind"]
     assert size_of(a_client(superuser=True).get(AdminUrls("default").of(item)[0])) == (2, False)
 

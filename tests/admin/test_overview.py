@@ -13,11 +13,11 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import path
 from django.utils import translation
 
-from django_dhara import stats
 from django_dhara.admin import TaskAdmin, WorkerAdmin
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.drawing.charts import HEIGHT, AxisLabel, TimeScale
 from django_dhara.admin.overview_page import page
+from django_dhara.database.tuning import TooSlow
 from django_dhara.humanize import (
     format_capped_count,
     format_duration,
@@ -27,6 +27,7 @@ from django_dhara.humanize import (
     isolate_name,
 )
 from django_dhara.models import Queue, Task, Worker
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.tasks.backends import configured_databases
 from example_project.urls import urlpatterns as ours
 from tests.support.admin import a_client, second_database, shown  # noqa: F401
@@ -71,14 +72,14 @@ def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afterno
 @pytest.mark.oldest
 def test_every_range_has_charts_and_an_invalid_one_falls_back_to_an_hour(client, afternoon):
     a_minute(20 * 60, completed=1), a_minute(6 * 24 * 60, completed=1)
-    for key in (*stats.RANGES, "", "1 year"):
+    for key in (*RANGES, "", "1 year"):
         response = client.get(OVERVIEW, {"range": key})
         body = response.content.decode()
         assert body.count('role="img"') == 3
-        chosen = key if key in stats.RANGES else "1h"
+        chosen = key if key in RANGES else "1h"
         [current] = re.findall(r'href="\?range=(\w+)" aria-current', body)
         assert current == chosen
-        steps = stats.RANGES[chosen].seconds // stats.RANGES[chosen].step + 1
+        steps = RANGES[chosen].seconds // RANGES[chosen].step + 1
         assert len(re.findall(r'class="dhara-hit"', body)) == 3 * steps
         assert not re.search(r"<script>|\son\w+=|\sstyle=", body)
 
@@ -167,7 +168,7 @@ def test_hints_at_pg_read_all_stats_when_sessions_are_hidden(client, afternoon, 
 
 def test_a_part_that_takes_too_long_is_left_out_and_the_rest_shown(client, afternoon, monkeypatch):
     def slow(*arguments):
-        raise stats.TooSlow
+        raise TooSlow
 
     monkeypatch.setattr("django_dhara.stats.aggregates._read_tallies", slow)
     seen = shown(client.get(OVERVIEW))
@@ -180,7 +181,7 @@ def test_an_unreachable_database_is_reported(client, monkeypatch):
     def away(*arguments):
         raise OperationalError("no route")
 
-    monkeypatch.setattr("django_dhara.stats.overview", away)
+    monkeypatch.setattr("django_dhara.stats.overview_data.overview", away)
     assert "The database default cannot be queried (OperationalError)." in shown(client.get(OVERVIEW))
 
 

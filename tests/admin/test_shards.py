@@ -10,10 +10,11 @@ from django.db import OperationalError, connections
 from django.db.models.functions import Now
 from django.urls import reverse
 
-from django_dhara import models, revive, schedules, stats, task, testing
+from django_dhara import models, revive, schedules, task, testing
 from django_dhara.admin import task_action
 from django_dhara.admin.overview_page import shard_table
 from django_dhara.errors import ShardError
+from django_dhara.stats import overview_data
 from django_dhara.tasks import instances, routing
 from example_project.shop.models import Product
 from tests.app import sharded
@@ -79,7 +80,7 @@ def test_a_list_moves_on_to_another_shard_unless_its_url_names_the_one_that_is_d
 
 
 def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
-    thawed, asked, overview = threading.Event(), [], stats.overview
+    thawed, asked, overview = threading.Event(), [], overview_data.overview
 
     def freeze_eu(database, *arguments):
         if database == "db_eu":
@@ -87,7 +88,7 @@ def test_a_frozen_shard_holds_one_thread_and_no_page(client, monkeypatch):
             thawed.wait(TIMEOUT)
         return overview(database, *arguments)
 
-    monkeypatch.setattr(stats, "overview", freeze_eu)
+    monkeypatch.setattr(overview_data, "overview", freeze_eu)
     monkeypatch.setattr(shard_table, "WAIT_SECONDS", 0.05)
     for _ in range(2):
         assert "db_eu cannot be queried (TimeoutError)" in shown(client.get(OVERVIEW, {"database": "db_eu"}))

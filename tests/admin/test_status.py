@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from django_dhara import cancel, limits, pause, revive, stats, task
+from django_dhara import cancel, limits, pause, revive, task
+from django_dhara.database.tuning import TooSlow
 from django_dhara.models import Step
 from django_dhara.states import State
 from django_dhara.testing import run_all, run_one
@@ -51,7 +52,7 @@ def worker_page(worker):
 
 
 def time_out(monkeypatch, name):
-    monkeypatch.setattr(stats, name, Mock(side_effect=stats.TooSlow))
+    monkeypatch.setattr(f"django_dhara.stats.{name}", Mock(side_effect=TooSlow))
 
 
 # Jobs
@@ -137,7 +138,7 @@ def test_a_worker_of_an_old_version_is_not_said_to_exit(client):
 
 def test_nothing_is_said_about_workers_that_took_too_long_to_load(client, monkeypatch):
     killed, _ = a_worker(heartbeat_at=ago(400)), a_task(queue="mail")
-    time_out(monkeypatch, "workers")
+    time_out(monkeypatch, "current.workers")
     for address in (QUEUES, queue_page("mail"), worker_page(killed)):
         assert "no live worker" not in shown(client.get(address)).lower(), address
     assert "mail ? Unknown" in shown(client.get(queue_page("mail")))
@@ -145,7 +146,7 @@ def test_nothing_is_said_about_workers_that_took_too_long_to_load(client, monkey
 
 def test_statistics_that_took_too_long_are_not_shown_as_zero(client, monkeypatch):
     a_worker(), a_task(queue="mail")
-    time_out(monkeypatch, "totals")
+    time_out(monkeypatch, "aggregates.totals")
     assert "0 runs" not in shown(client.get(WORKERS))
     said = shown(client.get(queue_page("mail")))
     assert ("took too long" in said, "No function has run" in said) == (True, False)

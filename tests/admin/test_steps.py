@@ -10,11 +10,12 @@ from django.contrib.admin.models import LogEntry
 from django.utils import timezone
 from django.utils.html import escape
 
-from django_dhara import Context, search, stats, task
+from django_dhara import Context, search, task
 from django_dhara.admin.task_page import step_list
 from django_dhara.compat import task_backends
 from django_dhara.models import Step, Task
 from django_dhara.operate import tasks
+from django_dhara.stats import current
 from django_dhara.testing import run_one
 from tests.app.steps import echo
 from tests.support.admin import LIST, a_client, button, messages, page_of, shown
@@ -95,7 +96,7 @@ def test_nothing_shows_the_ten_years_of_a_wait_without_a_timeout(client):
     for address in (*map(page_of, rows), LIST, "/admin/dhara/", "/admin/dhara/queue/"):
         assert "in 36" not in shown(client.get(address, follow=True))
     assert "About to continue: the message “paid” has arrived." in shown(client.get(page_of(answered)))
-    assert [backlog.retries for backlog in stats.waiting("default", "default")] == [0]
+    assert [backlog.retries for backlog in current.waiting("default", "default")] == [0]
 
 
 def test_only_the_newest_wait_of_a_sleeping_task_counts(client):

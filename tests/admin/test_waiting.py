@@ -13,7 +13,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils.html import strip_tags
 
-from django_dhara import batch, enqueue_many, limits, pause, revive, search, stats
+from django_dhara import batch, enqueue_many, limits, pause, revive, search
 from django_dhara.compat import task_backends
 from django_dhara.flows import explain
 from django_dhara.flows.sweep import sweep_all
@@ -23,7 +23,8 @@ from django_dhara.limits import rules
 from django_dhara.models import LimitKey, Task
 from django_dhara.search.state_words import SHOWN_STATES, Pending
 from django_dhara.states import QUEUED
-from django_dhara.stats import current
+from django_dhara.stats import current, overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.steps.explain import WAIT_KINDS
 from django_dhara.tasks.limits import AnyLimit
 from tests.app.limited import API, book, call, refund, render
@@ -217,7 +218,7 @@ def cards(client):
 
 
 def attention():
-    items = stats.overview("default", None, stats.RANGES["5m"]).attention
+    items = overview_data.overview("default", None, RANGES["5m"]).attention
     return {each.kind: strip_isolates(each.sentence) for each in items}
 
 
@@ -409,7 +410,7 @@ def test_counts_and_explanations_read_only_a_part_of_a_large_table(admin_client)
 
     for _ in ("without statistics", "with statistics"):
         with connection.execute_wrapper(explain_first):
-            stats.waiting("default", "default")
+            current.waiting("default", "default")
             waits_for(book_second())
             admin_client.get(LIST)
             admin_client.get(f"{LIST}?q=is:awaiting")

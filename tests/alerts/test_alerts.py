@@ -18,15 +18,19 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.test import override_settings
 
-from django_dhara import signals, stats
+from django_dhara import signals
 from django_dhara.alerts import evidence, outbox, watch, web, wording
 from django_dhara.alerts.incidents import Alert, Incident
 from django_dhara.alerts.services import Alerter, Heartbeat
 from django_dhara.conf import find_problems, project
 from django_dhara.database import sql
+from django_dhara.database.tuning import TooSlow
 from django_dhara.models import AlertMessage, AlertState, HeartbeatTurn, Minute, Queue, Schedule, Slot, Task, Worker
-from django_dhara.stats import AttentionItem, recovery
+from django_dhara.stats import aggregates, held_problems, overview_data, recovery
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.catalog import TYPES
+from django_dhara.stats.current import DEPTH_LIMIT
 from tests.support.admin import a_client, a_worker, second_database  # noqa: F401
 from tests.support.logs import a_warning
 from tests.support.mail import parse
@@ -187,7 +191,7 @@ def test_a_problem_that_only_drops_out_of_sight_does_not_end(frozen_clock, webho
     type(minute).objects.update(failed=4)
     Task.objects.bulk_create(
         Task(backend="default", function="flood", queue="default", payload={}, state="DEAD", finished_at=Now())
-        for _ in range(stats.DEPTH_LIMIT)
+        for _ in range(DEPTH_LIMIT)
     )
     check()
     assert [incident["kind"] for incident in webhook.posted[1]["began"]] == ["no_workers", "dead"]
@@ -195,15 +199,15 @@ def test_a_problem_that_only_drops_out_of_sight_does_not_end(frozen_clock, webho
 
 
 def test_every_kind_belongs_to_the_sections_that_the_overview_reads(monkeypatch):
-    monkeypatch.setattr(stats.overview_data, "load_section", lambda slow, name, load: slow.append(name))
-    sections = set(stats.overview("default", None, stats.RANGES["1h"]).slow)
+    monkeypatch.setattr(overview_data, "load_section", lambda slow, name, load: slow.append(name))
+    sections = set(overview_data.overview("default", None, RANGES["1h"]).slow)
     assert {section for each in TYPES.values() for section in each.needs} == sections
     assert all(each.needs for each in TYPES.values())
 
 
 def test_the_catalog_refers_only_to_kinds_that_it_has():
     assert {kind for each in TYPES.values() for kind in (each.continues, *each.hidden_by)} - {""} <= TYPES.keys()
-    assert set(get_args(stats.held_problems.Reason)) <= TYPES.keys()
+    assert set(get_args(held_problems.Reason)) <= TYPES.keys()
 
 
 def test_an_alert_is_sent_without_a_link_if_the_urlconf_is_broken(webhook, settings):
@@ -281,30 +285,30 @@ def test_a_worker_that_was_frozen_after_taking_its_turn_does_not_date_an_alert_b
 
 
 def test_two_checks_that_overlap_announce_a_problem_once(webhook, monkeypatch):
-    overview = stats.overview
+    overview = overview_data.overview
 
     def overtaken(*args):
-        monkeypatch.setattr(stats, "overview", overview)
+        monkeypatch.setattr(overview_data, "overview", overview)
         check()
         return overview(*args)
 
-    monkeypatch.setattr(stats, "overview", overtaken)
+    monkeypatch.setattr(overview_data, "overview", overtaken)
     a_backlog()
     check()
     assert webhook.kinds("began") == ["no_workers"]
 
 
 def test_a_check_that_was_frozen_during_a_whole_incident_does_not_announce_it_again(webhook, monkeypatch):
-    overview = stats.overview
+    overview = overview_data.overview
 
     def frozen(*args):
-        monkeypatch.setattr(stats, "overview", overview)
+        monkeypatch.setattr(overview_data, "overview", overview)
         outdated = overview(*args)
         check(), task.delete(), check()
         return outdated
 
     check()
-    monkeypatch.setattr(stats, "overview", frozen)
+    monkeypatch.setattr(overview_data, "overview", frozen)
     task = a_backlog()
     check()
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["no_workers"], ["no_workers"])
@@ -312,11 +316,11 @@ def test_a_check_that_was_frozen_during_a_whole_incident_does_not_announce_it_ag
 
 def test_a_check_that_is_too_slow_sends_no_all_clear(webhook, monkeypatch, caplog):
     def too_slow(*args):
-        raise stats.TooSlow
+        raise TooSlow
 
     a_minute(failed=9)
     check()
-    monkeypatch.setattr(stats.aggregates, "_read_tallies", too_slow)
+    monkeypatch.setattr(aggregates, "_read_tallies", too_slow)
     check()
     assert (webhook.kinds("began"), webhook.kinds("ended")) == (["failing"], [])
     assert "Alerts may be missing" in caplog.text
@@ -505,7 +509,7 @@ def test_an_all_clear_says_what_has_happened(frozen_clock, webhook, kind, change
 
 def test_every_kind_of_problem_has_an_all_clear_that_does_not_guess():
     fields = {"level": "note", "sentence": "", "backend": "default", "function": a_schedule().function}
-    overview = stats.overview("default", None, stats.RANGES["1h"])
+    overview = overview_data.overview("default", None, RANGES["1h"])
     for kind in TYPES:
         incident = Incident(key=json.dumps([str(uuid4())]), kind=kind, began_at=overview.now, **fields)
         ending = evidence.describe_end("default", overview, incident)

@@ -205,7 +205,7 @@ def test_a_token_never_appears_in_error_reports(scene, leaks, monkeypatch, where
     }
     monkeypatch.setattr(*targets[where], raising)
     if where == "view":
-        monkeypatch.setattr("django_dhara.stats.count_by_status", raising)
+        monkeypatch.setattr("django_dhara.stats.current.count_by_status", raising)
     found = everywhere(secret, scene)
     if kind == "api":
         assert 500 in {response.status_code for response in found}

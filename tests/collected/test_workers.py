@@ -9,7 +9,7 @@ from django.core.management import CommandError, call_command
 from django.db.models import F
 from prometheus_client import CollectorRegistry
 
-from django_dhara import pause, stats
+from django_dhara import pause
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.database.session import Session
@@ -17,6 +17,8 @@ from django_dhara.humanize import strip_isolates
 from django_dhara.metrics.queue import QueueFamilies
 from django_dhara.mismatches import compare
 from django_dhara.models import CollectedCall, Task
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.tasks import registry
 from tests.app.collecting import in_order
 from tests.app.collecting import reindex_soon as reindex
@@ -163,7 +165,9 @@ def test_waiting_values_are_shown_wherever_a_backlog_is(commits):
 
 def test_overdue_values_need_attention(frozen_clock):
     def problems():
-        return [strip_isolates(item.sentence) for item in stats.overview("default", None, stats.RANGES["1h"]).attention]
+        return [
+            strip_isolates(item.sentence) for item in overview_data.overview("default", None, RANGES["1h"]).attention
+        ]
 
     reindex.collect(1, [1])
     CollectedCall.objects.update(due_at=F("due_at") - timedelta(seconds=69))

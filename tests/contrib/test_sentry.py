@@ -3,6 +3,7 @@
 import json
 import logging
 from decimal import Decimal
+from types import SimpleNamespace
 
 import pytest
 import sentry_sdk
@@ -12,7 +13,7 @@ from django.db import connection
 from django_dhara import lifecycle, signals, task
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_finished
-from django_dhara.contrib.sentry import arguments, listener
+from django_dhara.contrib.sentry import arguments, listener, reports
 from django_dhara.contrib.sentry.apps import SentryConfig
 from django_dhara.run import announcements
 from django_dhara.testing import run_all
@@ -206,10 +207,11 @@ def test_arguments_are_sent_with_sentry_arguments(db, events_with_arguments):
         ({"data_collection": {"queues": True}}, False),  # the default in SDK 3
     ],
 )
-def test_sdk_defaults_never_enable_sending_arguments(settings, options, sends):
-    assert arguments.may_send_arguments(options) is sends
+def test_sdk_defaults_never_enable_sending_arguments(settings, monkeypatch, options, sends):
+    monkeypatch.setattr(arguments, "sentry_sdk", SimpleNamespace(get_client=lambda: SimpleNamespace(options=options)))
+    assert arguments.may_send_arguments() is sends
     settings.DHARA = {"SENTRY_ARGUMENTS": True}
-    assert arguments.may_send_arguments(options)
+    assert arguments.may_send_arguments()
 
 
 def test_a_task_that_died_with_its_workers_is_an_event_too(execute, events):
@@ -233,7 +235,7 @@ def test_without_a_client_nothing_happens(db):
     listener.install()
     tasks.fail.using(max_attempts=1).enqueue()
     run_all(raise_errors=False)
-    signals.task_dead.disconnect(dispatch_uid=listener._UID)
+    signals.task_dead.disconnect(reports.report_dead)
 
 
 def test_no_receiver_is_connected_to_task_finished(db, events):

@@ -5,8 +5,10 @@ from uuid import uuid4
 import pytest
 from django.db.models.functions import Now, TruncMinute
 
-from django_dhara import doctor, pause, stats
+from django_dhara import doctor, pause
 from django_dhara.models import Minute, Worker
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.tasks.backends import backend_of
 from tests.app.tasks import add
 from tests.support.rows import a_task, ago, ahead
@@ -47,7 +49,7 @@ CASES = {
 def test_the_worst_problem_has_the_same_level(commits, case):
     prepare, level = CASES[case]
     prepare()
-    items = stats.overview("default", "default", stats.RANGES["5m"]).attention
+    items = overview_data.overview("default", "default", RANGES["5m"]).attention
     findings = [each for each in doctor.examine([backend_of(add)]) if each.id >= "dhara.D070"]
     assert max((LEVELS[item.level] for item in items if item.level in LEVELS), default=None) == LEVELS.get(level)
     assert max((each.severity for each in findings if each.severity in LEVELS.values()), default=None) == LEVELS.get(

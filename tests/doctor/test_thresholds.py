@@ -8,14 +8,16 @@ from uuid import uuid4
 import pytest
 from django.db.models.functions import Now, TruncMinute
 
-from django_dhara import doctor, pause, stats
+from django_dhara import doctor, pause
 from django_dhara.database import sql
 from django_dhara.health import checks
 from django_dhara.limits.rules import declare, limits_in_code
 from django_dhara.metrics.queue import Scrape
 from django_dhara.models import CollectedCall, Minute, Task
 from django_dhara.operate import fleet
-from django_dhara.stats import held_problems, rules, schedules
+from django_dhara.stats import held_problems, overview_data, rules, schedules
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.current import HELD_SECONDS, LOST_SECONDS
 from django_dhara.tasks.backends import backend_of
 from tests.app.collecting import reindex
 from tests.app.limited import render
@@ -42,7 +44,7 @@ def doctor_finds(id_):
 
 
 def overview_shows(kind):
-    return kind in {item.kind for item in stats.overview("default", "default", stats.RANGES["5m"]).attention}
+    return kind in {item.kind for item in overview_data.overview("default", "default", RANGES["5m"]).attention}
 
 
 def health_fails(name):
@@ -81,7 +83,7 @@ def test_collected_values_are_overdue(offset):
 def test_a_paused_queue_is_a_warning_once_a_task_is_due(offset):
     pause("default")
     a_task(run_at=ago(offset))
-    [item] = stats.overview("default", "default", stats.RANGES["5m"]).attention
+    [item] = overview_data.overview("default", "default", RANGES["5m"]).attention
     assert doctor_finds("D082") == (item.level == "warning") == (offset > 0)
     assert gauge("dhara_queue_paused") == 1
 
@@ -111,7 +113,7 @@ def test_a_silent_worker_is_late_and_then_lost(offset, seconds, below, above):
 
 
 def test_a_lost_worker_is_forgotten(offset):
-    worker_row(heartbeat_at=ago(stats.LOST_SECONDS + offset))
+    worker_row(heartbeat_at=ago(LOST_SECONDS + offset))
     assert doctor_finds("D071") == overview_shows("lost") == gauge("dhara_workers", status="lost") == (offset < 0)
 
 
@@ -143,9 +145,9 @@ def test_a_snapshot_is_old(frozen_clock, offset, sessions):
     [session] = sessions(1)
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
     [[started_at]] = session.connection.execute("SELECT pg_catalog.now()")
-    frozen_clock.move_to(started_at + timedelta(seconds=stats.HELD_SECONDS + offset))
+    frozen_clock.move_to(started_at + timedelta(seconds=HELD_SECONDS + offset))
     assert doctor_finds("D060") == overview_shows("snapshot") == (offset > 0)
-    assert gauge("dhara_oldest_snapshot_seconds") == stats.HELD_SECONDS + offset
+    assert gauge("dhara_oldest_snapshot_seconds") == HELD_SECONDS + offset
 
 
 @pytest.mark.parametrize(
@@ -154,7 +156,7 @@ def test_a_snapshot_is_old(frozen_clock, offset, sessions):
         ("dhara_queue_oldest_ready_seconds", rules.BEHIND_SECONDS),
         ("dhara_line_oldest_seconds", held_problems.LONG_WAIT_SECONDS),
         ("dhara_schedule_late_seconds", schedules.SLOT_LATE_SECONDS),
-        ("dhara_oldest_snapshot_seconds", stats.HELD_SECONDS),
+        ("dhara_oldest_snapshot_seconds", HELD_SECONDS),
     ],
 )
 def test_no_alert_about_an_age_fires_before_the_doctor_reports_it(metric, seconds):

@@ -321,7 +321,7 @@ def test_pinned_tasks_do_not_stall_pruning(callers, pruner, way, pinned):
         echo.using(after=tasks[:pinned]).enqueue()
         other.start(run_all).result()
         other.start(lambda: prune_one_state(pruner) if way == "pruner" else by_command(None)).result()
-        assert Task.objects.finished().count() == pinned
+        assert Task.objects.exclude(finished_at=None).count() == pinned
 
 
 def test_a_task_is_not_deleted_while_one_of_its_links_is_locked(sessions):

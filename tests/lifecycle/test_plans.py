@@ -16,7 +16,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from psycopg import sql
 
-from django_dhara import lifecycle, stats
+from django_dhara import lifecycle
 from django_dhara.database.sql import on
 from django_dhara.flows import copies, links
 from django_dhara.lifecycle import ClaimSettings, Ending, QueueSelection
@@ -28,6 +28,8 @@ from django_dhara.lifecycle.rescue import check_in_reaper
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet, transitions
 from django_dhara.states import Completed, HandedBack, State
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.tasks import registry
 from tests.app.tasks import add
 from tests.support.plans import (
@@ -275,7 +277,7 @@ def test_overview_does_no_sequential_scan_of_tasks(without_statistics):
     fill(300, State.RUNNING)
     for when in ("before ANALYZE", "after ANALYZE"):
         with CaptureQueriesContext(connection) as sent:
-            found = stats.overview("default", None, stats.RANGES["24h"])
+            found = overview_data.overview("default", None, RANGES["24h"])
         assert (found.slow, len(found.waiting)) == ([], 50)
         statements = [each["sql"] for each in sent if "dhara_task" in each["sql"]]
         assert len(statements) >= 8

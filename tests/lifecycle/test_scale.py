@@ -13,7 +13,7 @@ from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client
 
-from django_dhara import lifecycle, stats
+from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.encoding.ids import new_worker_id
@@ -21,6 +21,9 @@ from django_dhara.lifecycle import QueueSelection
 from django_dhara.maintenance.pruner import Pruner, get_retention_periods
 from django_dhara.models import Attempt, Command, Minute, Task
 from django_dhara.states import State
+from django_dhara.stats import current, record
+from django_dhara.stats.current import COUNT_LIMIT
+from django_dhara.stats.record import Recorder
 from django_dhara.worker import Worker
 from django_dhara.worker.claims import ClaimCoordinator
 from tests.support.polling import TIMEOUT, until
@@ -128,7 +131,7 @@ def test_backlog_does_not_slow_down_a_claim(commits):  # K06
 def test_counts_are_capped_and_the_admin_lists_a_large_table(commits):  # K01, K05
     many(HISTORY, State.DEAD)
     many(20_000)
-    assert stats.count_by_status("default", "default").ready == stats.COUNT_LIMIT
+    assert current.count_by_status("default", "default").ready == COUNT_LIMIT
     with a_client() as client:
         for query in ("", "?state=DEAD", "?queue=queue+1", "?q=tests.app.tasks.add", "?p=2"):
             assert client.get(f"/admin/dhara/task/{query}", follow=True).status_code == 200
@@ -159,7 +162,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     ended.set()
     claims.result(TIMEOUT)
     assert (sum(batches), len(batches)) == (HISTORY, HISTORY // Pruner.BATCH)
-    assert not Task.objects.finished().exists()
+    assert not Task.objects.exclude(finished_at=None).exists()
     assert len(claimed) > 20, "no claims went on meanwhile"
     assert all(seconds > 0 for _, seconds in get_retention_periods(options)), "by default something is kept for ever"
 
@@ -201,8 +204,8 @@ def test_ids_and_lease_numbers_can_exceed_31_bits(commits):  # F13
     assert an_attempt(task).id == beyond
     assert cancel_task(sql.on("default"), task.id) == "requested"
     assert Command.objects.get().id == beyond
-    recorder = stats.Recorder(uuid4())
-    recorder.add(stats.Event("default", "default", "tests.app.tasks.add", "completed", 1.0, 1.0))
+    recorder = Recorder(uuid4())
+    recorder.add(record.Event("default", "default", "tests.app.tasks.add", "completed", 1.0, 1.0))
     recorder.flush(execute_without_rows)
     assert Minute.objects.get().id == beyond
     assert Attempt.objects.get().id == beyond

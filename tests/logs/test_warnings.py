@@ -9,7 +9,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection
 from django.utils import timezone
 
-from django_dhara import search, stats
+from django_dhara import search
 from django_dhara.access.logs import list_logs
 from django_dhara.compat import task_backends
 from django_dhara.database import sql, tuning
@@ -20,7 +20,8 @@ from django_dhara.models import RunLog, Task
 from django_dhara.operate.transitions import copy_all
 from django_dhara.pruning.cleanup import LOGS, Orphans
 from django_dhara.search import sources
-from django_dhara.stats import warned
+from django_dhara.stats import overview_data, warned
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.telemetry.task_warnings import WarningKind
 from tests.support.api import Api, a_secret
 from tests.support.logs import a_log, a_warning
@@ -140,7 +141,7 @@ def test_only_recent_warnings_need_attention():
     a_warning(a_task())
     RunLog.objects.update(claimed_at=ago(7200))
     for name, expected in ("1h", []), ("24h", ["warned"]):
-        assert [item.kind for item in stats.overview("default", None, stats.RANGES[name]).attention] == expected
+        assert [item.kind for item in overview_data.overview("default", None, RANGES[name]).attention] == expected
 
 
 def hide_tasks(function, text):

@@ -11,15 +11,17 @@ from django.test import Client
 from django.urls import include, path
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_dhara import enqueue_many, publish, stats
+from django_dhara import enqueue_many, publish
 from django_dhara.access import tokens
 from django_dhara.database import sql
+from django_dhara.database.tuning import TooSlow
 from django_dhara.health import checks
 from django_dhara.metrics import queue, urls
 from django_dhara.metrics.families import ProcessFamilies, counts_to_metric
 from django_dhara.metrics.queue import QueueFamilies
 from django_dhara.models import Queue
-from django_dhara.stats import Event, Recorder
+from django_dhara.stats import current
+from django_dhara.stats.record import Event, Recorder
 from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
 from tests.app import tasks
@@ -91,9 +93,9 @@ def test_metrics_use_openmetrics_on_request(db):
 
 def test_a_failing_part_is_omitted_and_flagged(db, monkeypatch, caplog):
     def slow(*args):
-        raise stats.TooSlow
+        raise TooSlow
 
-    monkeypatch.setattr(stats, "count_by_status", slow)
+    monkeypatch.setattr(current, "count_by_status", slow)
     found = samples(scrape().content.decode())
     assert found["dhara_look_failed", "default", "tasks of default"] == 1
     assert found["dhara_look_failed", "default", "tables"] == 0
@@ -362,8 +364,8 @@ def test_totals_accumulate_across_flushes(execute, monkeypatch):
             "other": 2 * round_,
         }
         recorder.flush(execute)
-        assert {key: counts.run_histogram for key, counts in recorder.totals().items()} == {
-            key: counts.run_histogram for key, counts in totals.items()
+        assert {key: counts.run for key, counts in recorder.totals().items()} == {
+            key: counts.run for key, counts in totals.items()
         }
 
 

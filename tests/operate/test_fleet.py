@@ -5,7 +5,6 @@ from uuid import uuid4
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_dhara import stats
 from django_dhara.compat import task_backends
 from django_dhara.maintenance import pruner
 from django_dhara.models import Command, Queue, Worker
@@ -13,6 +12,7 @@ from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
 from django_dhara.operate.queues import pause, resume, set_paused
 from django_dhara.states import State
+from django_dhara.stats import current
 from tests.support.minutes import a_minute
 from tests.support.polling import TIMEOUT
 from tests.support.rows import a_task, ago, ahead
@@ -49,7 +49,7 @@ def test_worker_status_follows_from_the_worker_row(frozen_clock, columns, status
     assert fleet.workers("default").get().status == status
     # The overview uses the same rule.
     seen = [] if status == Status.STOPPED else [status.lower()]
-    assert [worker.status for worker in stats.workers("default", None)] == seen
+    assert [worker.status for worker in current.workers("default", None)] == seen
 
 
 def test_dead_workers_and_unanswered_commands_are_pruned_after_a_day(execute):

@@ -12,12 +12,14 @@ from django.contrib.auth.models import User
 from django.core.management import CommandError, call_command
 from django.db.models import F
 
-from django_dhara import schedules, stats
+from django_dhara import schedules
 from django_dhara.database import origin, sql
 from django_dhara.database.environment import EnvironmentGuard, find_mismatch
 from django_dhara.doctor import examine
 from django_dhara.health.checks import get_valid_backends
 from django_dhara.models import Environment, Origin, Schedule
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from example_project.localdb import binaries
 from example_project.localdb.place import Place
 from tests.app.tasks import count
@@ -129,7 +131,7 @@ def test_the_doctor_the_overview_and_the_command_explain_a_copy(transactional_db
     def explanations():
         client.force_login(User.objects.get())  # a new key ends the session
         page = client.get("/admin/dhara/", follow=True).text
-        items = stats.overview("default", None, stats.RANGES["1h"]).attention
+        items = overview_data.overview("default", None, RANGES["1h"]).attention
         findings = [finding.what for finding in examine(get_valid_backends()) if finding.id == "dhara.D127"]
         texts = [page, *findings, *(item.sentence for item in items)]
         return sum("is a restored copy" in text and "SECRET_KEY_FALLBACKS" in text for text in texts)

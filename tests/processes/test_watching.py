@@ -19,9 +19,10 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_dhara import stats
 from django_dhara.management import overview_text, terminal
 from django_dhara.models import Task, Worker
+from django_dhara.stats import aggregates, overview_data
+from django_dhara.stats.aggregates import RANGES
 from tests.app.tasks import add
 from tests.support.minutes import CHARGE, a_crew, a_minute, an_afternoon
 from tests.support.polling import TIMEOUT, until
@@ -114,7 +115,7 @@ def test_the_overview_fits_the_given_width_and_height(afternoon):
         Worker.objects.create(
             backend="default", name=f"w{number}", host="h", pid=number, version="0", concurrency=1, lease_seconds=30.0
         )
-    overview = stats.overview("default", None, stats.RANGES["5m"])
+    overview = overview_data.overview("default", None, RANGES["5m"])
     for width in (30, 80, 200):
         for height in (*range(3, 40, 4), 24):
             found = overview_text.format_overview(overview, "title", width=width, height=height)
@@ -305,4 +306,4 @@ def test_a_failure_handler_that_was_not_needed_is_not_counted_as_a_run(crew):
     handler = add.using(after=add.enqueue(1, 2), when="dead").enqueue(3, 4)
     assert crew.run("dhara_worker", "--burst").ends() == 0
     assert Task.objects.get(id=handler.id).state == "CANCELED"
-    assert stats.history("default", None, stats.RANGES["1h"]).total.runs == 1
+    assert aggregates.history("default", None, RANGES["1h"]).total.runs == 1

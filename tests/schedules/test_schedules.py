@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from django.db import transaction
 
-from django_dhara import Call, Unique, cancel, cron, every, schedules, stats, task
+from django_dhara import Call, Unique, cancel, cron, every, schedules, task
 from django_dhara.compat import InvalidTask
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
@@ -14,6 +14,8 @@ from django_dhara.maintenance.scheduler import Scheduler
 from django_dhara.models import Schedule, Slot, Task
 from django_dhara.schedules import change, define, tick
 from django_dhara.schedules.slots import MAX_MISSED_SLOTS
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.tasks import registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import run_all
@@ -448,7 +450,7 @@ def test_a_worker_moves_the_future_slots_that_were_planned_in_another_time_zone(
 
 
 def missed_levels():
-    attention = stats.overview("default", None, stats.RANGES["1h"]).attention
+    attention = overview_data.overview("default", None, RANGES["1h"]).attention
     return [item.level for item in attention if item.kind == "schedule_missed"]
 
 

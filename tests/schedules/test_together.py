@@ -196,7 +196,7 @@ def test_a_schedule_that_cannot_start_is_reported_as_late(frozen_clock, admin_cl
     counts, [trouble] = statistics.count_schedules(here, "default"), statistics.find_schedule_problems(here, "default")
     assert (counts.active, counts.late, counts.late_seconds) == (0, 1, 600)
     assert (trouble.reason, statistics.diagnose_late_schedule(trouble, {"default"})) == ("late", "failed")
-    assert statistics.next_slots(here, "default") == []
+    assert statistics.read_schedule_overview(here, "default").next_slots == []
     page = admin_client.get(reverse("admin:dhara_schedule_change", args=[schedule.pk]))
     assert b"A worker could not start this schedule" in page.content
 

@@ -6,7 +6,6 @@ import pytest
 from django.db import connection
 from django.db.models.functions import Now
 
-from django_dhara import stats
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.database import sql
 from django_dhara.health import checks
@@ -36,7 +35,7 @@ def test_a_live_worker_is_listed_despite_many_lost_workers(db, monkeypatch):
     workers(30)
     workers(1, name="late", silent=40, host="y")
     workers(1, name="alive", silent=0, host="z")
-    found = stats.workers("default", None)
+    found = current.workers("default", None)
     assert [worker.status for worker in found if worker.name != "killed"] == ["late", "alive"]
     assert len(found) == 20
 
@@ -44,7 +43,7 @@ def test_a_live_worker_is_listed_despite_many_lost_workers(db, monkeypatch):
 def test_more_than_1000_live_workers_are_listed(db):
     workers(1100, silent=0, queues=["mail"])
     workers(1, silent=0, host="z", queues=["reports"])
-    assert len(stats.workers("default", None)) == 1101
+    assert len(current.workers("default", None)) == 1101
     assert fleet.is_served("default", "reports")
 
 
@@ -58,7 +57,7 @@ def test_health_judges_each_worker_by_its_own_lease(db):
 def test_the_longest_waiting_queue_is_listed_among_thousands(db):
     tasks(1100)
     a_task(queue="zeta", run_at=ago(5000))
-    found = {each.queue: each for each in stats.waiting("default", None)}
+    found = {each.queue: each for each in current.waiting("default", None)}
     assert found["zeta"].ready == 1
     assert len(found) == 1000
 
@@ -69,7 +68,7 @@ def test_every_paused_queue_is_seen(db):
     )
     Queue.objects.create(backend="default", name="zeta", paused_at=Now())
     a_task(queue="zeta")
-    assert {each.queue: each for each in stats.waiting("default", None)}["zeta"].paused_at
+    assert {each.queue: each for each in current.waiting("default", None)}["zeta"].paused_at
 
 
 def test_dead_tasks_of_another_backend_do_not_crowd_out_ours(db):

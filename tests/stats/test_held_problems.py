@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_dhara import enqueue_many, limits, pause, publish, revive, stats
+from django_dhara import enqueue_many, limits, pause, publish, revive
 from django_dhara.admin_urls import AdminUrls
 from django_dhara.compat import task_backends
 from django_dhara.flows.sweep import sweep_all
@@ -15,6 +15,9 @@ from django_dhara.humanize import strip_isolates
 from django_dhara.limits import rules
 from django_dhara.metrics.queue import Scrape
 from django_dhara.models import Event, LimitKey, Override, Task, Worker
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.attention_items import AttentionItem
 from django_dhara.stats.held_problems import Reason
 from django_dhara.telemetry import counters
 from tests.app.limited import API, PDF, call, render
@@ -27,7 +30,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtur
 
 
 def told():
-    items = stats.overview("default", None, stats.RANGES["5m"]).attention
+    items = overview_data.overview("default", None, RANGES["5m"]).attention
     return {each.kind: strip_isolates(each.sentence) for each in items if each.kind != "dead"}
 
 
@@ -92,7 +95,7 @@ def test_many_pauses_are_summed_up_and_each_reason_has_a_page():
     for name in "abcdefg":
         Override.objects.create(backend="default", is_function=True, name=name, paused_at=ago(1))
     assert told() == {"limit_paused": "Tasks are held for 2 more reasons."}
-    assert all(AdminUrls("default").of(stats.AttentionItem(kind, "notice", "", None))[0] for kind in get_args(Reason))
+    assert all(AdminUrls("default").of(AttentionItem(kind, "notice", "", None))[0] for kind in get_args(Reason))
 
 
 def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):

@@ -14,14 +14,14 @@ import pytest
 from django.db import connection
 
 import django_dhara
-from django_dhara import stats
 from django_dhara.compat import task_backends
 from django_dhara.database import link_sql, sql
 from django_dhara.health import checks as health
 from django_dhara.maintenance import surveyor
 from django_dhara.metrics.queue import QueueFamilies, Scrape
 from django_dhara.models import Task
-from django_dhara.stats import survey
+from django_dhara.stats import overview_data, survey
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.worker.settle import held_tasks
 from tests.app import limited
 from tests.support.plans import aging_sql, run, without_statistics  # noqa: F401
@@ -160,7 +160,7 @@ def do_periodic_work(world):
         limited.sync.enqueue(1), limited.refund.enqueue(1, 1)
         a_task(run_at=ahead(600), expires_at=ago(1))
         world.run(13)
-    assert stats.overview("default", None, stats.RANGES["1h"]).slow == []
+    assert overview_data.overview("default", None, RANGES["1h"]).slow == []
     list(Scrape([backend]).families())
     health.run_health_checks(sql.on, [backend], health.WorkerFilter("", ""))
 

@@ -5,11 +5,13 @@ from uuid import uuid4
 import pytest
 from django.db import connection
 
-from django_dhara import publish, stats
+from django_dhara import publish
 from django_dhara.database import sql
 from django_dhara.humanize import strip_isolates
 from django_dhara.management import overview_text
 from django_dhara.models import Event, Schedule, Slot, Task
+from django_dhara.stats import overview_data, schedules
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.stats.schedules import read_schedule_overview
 from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule
@@ -27,7 +29,7 @@ def a_run(schedule, slot, state):
 
 def told():
     """Returns the overview's messages about schedules and topics, by kind."""
-    items = stats.overview("default", "default", stats.RANGES["5m"]).attention
+    items = overview_data.overview("default", "default", RANGES["5m"]).attention
     return {each.kind: strip_isolates(each.sentence) for each in items if each.kind.startswith(("schedule", "unheard"))}
 
 
@@ -91,15 +93,15 @@ def test_a_topic_without_subscribers_is_reported_for_a_day(db):
 
 def test_a_topic_with_subscribers_is_not_reported(db, monkeypatch):
     publish("order.lost", order=1)
-    monkeypatch.setattr(stats.schedules.topics, "names", lambda: ["order.lost"])
+    monkeypatch.setattr(schedules.topics, "names", lambda: ["order.lost"])
     assert told() == {}
-    monkeypatch.setattr(stats.schedules.topics, "names", list)
+    monkeypatch.setattr(schedules.topics, "names", list)
     Event.objects.create(topic="order.lost", backend="default", kept_until=ahead(9), tasks={"a.b": str(uuid4())})
     assert told() == {}
 
 
 def lines():
-    found = stats.overview("default", "default", stats.RANGES["5m"])
+    found = overview_data.overview("default", "default", RANGES["5m"])
     return [
         line.text
         for line in overview_text.format_overview(found, "title", width=200)
@@ -137,8 +139,8 @@ def test_ten_thousand_schedules_are_counted_in_one_table_scan(db):
             f" SELECT 'copy ' || n, gen_random_uuid(), {columns} FROM dhara_schedule, generate_series(1, 10000) AS n"
         )
     assert read_schedule_overview(sql.on("default"), None).schedules.active == 10_001
-    assert touched(stats.schedules._SCHEDULES) < 1000
-    assert touched(stats.schedules._SCHEDULE_PROBLEMS) < 50_000  # looks up each schedule's last task
+    assert touched(schedules._SCHEDULES) < 1000
+    assert touched(schedules._SCHEDULE_PROBLEMS) < 50_000  # looks up each schedule's last task
 
 
 def test_topics_are_found_without_reading_their_events(db):
@@ -148,5 +150,5 @@ def test_topics_are_found_without_reading_their_events(db):
             " 'default', 'topic ' || n % 20, now() - n * interval '1 ms', now(), '{}' FROM generate_series(1, 20000) n"
         )
         cursor.execute("ANALYZE dhara_event")
-    assert len(stats.schedules.read_topic_activity(sql.on("default"), "default")) == 20
-    assert touched(stats.schedules._PUBLISHED) < 300
+    assert len(schedules.read_topic_activity(sql.on("default"), "default")) == 20
+    assert touched(schedules._PUBLISHED) < 300

@@ -12,14 +12,19 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.utils import timezone
 
-from django_dhara import stats
 from django_dhara.database import sql, tuning
+from django_dhara.database.tuning import TooSlow
 from django_dhara.humanize import strip_isolates
 from django_dhara.maintenance import pruner
 from django_dhara.models import Command, HeartbeatTurn, Minute, Quarter, Queue, Task, Worker
-from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
-from django_dhara.stats import current as present
+from django_dhara.stats import aggregates, current, overview_data, rollup
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.current import HELD_SECONDS, StatusCounts
+from django_dhara.stats.histogram import BUCKETS, bucket, percentile, upper_bound
+from django_dhara.stats.record import COUNTED, Event, Recorder
+from django_dhara.stats.rollup import roll_up
 from django_dhara.stats.survey import LANES_CTE
+from django_dhara.stats.tally import Tally
 from tests.support.minutes import a_crew, a_minute, an_afternoon, server_minute
 from tests.support.plans import fill, run
 from tests.support.polling import TIMEOUT
@@ -40,7 +45,7 @@ def test_a_duration_goes_into_the_smallest_bucket_that_fits(seconds):
 
 @pytest.mark.quick
 def test_a_time_beyond_the_last_bucket_is_in_the_last():
-    assert bucket(10**9) == stats.BUCKETS
+    assert bucket(10**9) == BUCKETS
 
 
 @pytest.mark.quick
@@ -52,7 +57,7 @@ def test_a_percentile_is_interpolated_inside_its_bucket():
         pytest.approx(upper_bound(10)),
     ]
     assert upper_bound(19) < percentile(histogram, 0.99) < upper_bound(20)
-    assert percentile({stats.BUCKETS: 1}, 0.5) == upper_bound(stats.BUCKETS - 1)
+    assert percentile({BUCKETS: 1}, 0.5) == upper_bound(BUCKETS - 1)
     assert percentile({}, 0.5) is None
 
 
@@ -113,7 +118,7 @@ def test_current_counts_group_tasks_by_what_they_wait_for(db):
         {"state": "COMPLETED"},
     ):
         a_task(**made)
-    assert stats.count_by_status("default", "default") == stats.StatusCounts(
+    assert current.count_by_status("default", "default") == StatusCounts(
         ready=2, scheduled=1, running=1, suspects=1, dead=1
     )
 
@@ -165,7 +170,7 @@ def a_day_of_minutes(workers=3, functions=4):
 
 
 def rolled_up(execute):
-    while stats.roll_up(execute):
+    while roll_up(execute):
         pass
 
 
@@ -189,7 +194,7 @@ def test_quarters_are_pruned_after_35_days_and_not_before(execute):
     key = {"backend": "default", "queue": "mail", "function": "shop.send"}
     for days in (34, 36):
         Quarter.objects.create(start=server_minute().replace(hour=0, minute=0) - timedelta(days=days), **key)
-    assert stats.roll_up(execute) == 1
+    assert roll_up(execute) == 1
     assert Quarter.objects.count() == 1
 
 
@@ -198,8 +203,8 @@ def test_histograms_of_a_past_minute_are_merged_into_one_row(execute):
         for _ in range(number):
             a_minute(ago_, completed=2, run_histogram={"3": 2}, wait_histogram={"1": 1, "2": 1})
     before, _ = sums()
-    stats.roll_up(execute)
-    stats.roll_up(execute)
+    roll_up(execute)
+    roll_up(execute)
     assert sums()[0] == before
     full = Minute.objects.exclude(run_histogram={})
     assert full.filter(minute=server_minute(5)).count() == 1
@@ -258,11 +263,11 @@ def test_a_rollup_killed_midway_moves_nothing(sessions, execute):
     a_day_of_minutes()
     before, _ = sums()
     killed, other, watcher = sessions(3)
-    stats.roll_up(execute)
+    roll_up(execute)
     moved = Minute.objects.count()
     other.begin()
     other.connection.execute("SELECT 1 FROM dhara_quarter FOR UPDATE")
-    future = killed.start(stats.roll_up)
+    future = killed.start(roll_up)
     assert not wait(future, killed, watcher), "it is not between the deletion and the insertion"
     watcher.connection.execute("SELECT pg_terminate_backend(%s)", [killed.pid])
     with pytest.raises(psycopg.OperationalError):
@@ -281,7 +286,7 @@ def test_a_range_is_read_by_point_queue_function_and_worker(execute):
     for minutes, function, completed in ((0, "f", 1), (3, "f", 2), (3, "g", 4), (59, "g", 8), (61, "g", 1000)):
         counts = {"completed": completed, "failed": 1, "run_histogram": {"20": completed}, "wait_histogram": {"4": 1}}
         a_minute(minutes, function=function, queue=f"queue of {function}", worker_id=worker, **counts)
-    found = stats.history("default", None, stats.RANGES["1h"])
+    found = aggregates.history("default", None, RANGES["1h"])
     assert found.total.completed == 15
     assert {name: tally.completed for name, tally in found.functions.items()} == {"f": 3, "g": 12}
     assert {name: tally.failed for name, tally in found.queues.items()} == {"queue of f": 2, "queue of g": 2}
@@ -292,21 +297,21 @@ def test_a_range_is_read_by_point_queue_function_and_worker(execute):
     assert upper_bound(19) < found.total.run_time(0.5) <= upper_bound(20)
     assert sum(found.total.wait.values()) == 4
     assert found.functions["g"].failing_since == server_minute(59)
-    assert stats.history("default", "other", stats.RANGES["1h"]).total.runs == 0
+    assert aggregates.history("default", "other", RANGES["1h"]).total.runs == 0
 
 
 def since(tally):
     return tally.failing_since or datetime.min.replace(tzinfo=UTC)
 
 
-@pytest.mark.parametrize("name", stats.RANGES)
+@pytest.mark.parametrize("name", RANGES)
 def test_a_range_has_the_same_sum_before_and_after_the_roll_up(execute, name):
     a_day_of_minutes()
-    range_ = stats.RANGES[name]
-    before = stats.history("default", None, range_)
+    range_ = RANGES[name]
+    before = aggregates.history("default", None, range_)
     assert before.total.completed
     rolled_up(execute)
-    after = stats.history("default", None, range_)
+    after = aggregates.history("default", None, range_)
     if after.now.minute == before.now.minute:
         tallies = [(tally, before.pairs[pair]) for pair, tally in after.pairs.items()]
         tallies += [(one.tally, other.tally) for one, other in zip(after.points, before.points, strict=True)]
@@ -329,10 +334,10 @@ def test_a_series_can_be_filtered_or_grouped_by_queue_function_or_worker(execute
                 run_histogram={"20": 3},
                 worker_id=worker,
             )
-    hour, when = stats.RANGES["1h"], server_minute(2)
+    hour, when = RANGES["1h"], server_minute(2)
 
     def counts(*by, **only):
-        found = stats.series("default", None, hour, *by, **only)
+        found = aggregates.series("default", None, hour, *by, **only)
         assert all(len(points) == 61 for points in found.values())
         return {name: next(p.tally.completed for p in points if p.start == when) for name, points in found.items()}
 
@@ -341,9 +346,9 @@ def test_a_series_can_be_filtered_or_grouped_by_queue_function_or_worker(execute
     assert counts("function", queue="queue of f") == {"f": 6}
     assert counts("worker") == dict.fromkeys(sorted(map(str, workers)), 6)
     assert counts(worker=workers[0]) == {"": 6}
-    assert stats.totals("default", None, hour, "function")["f"].run_time(0.5)
-    assert stats.totals("default", None, hour, "worker", queue="queue of g").keys() == set(map(str, workers))
-    assert stats.series("default", None, stats.RANGES["24h"], "queue", function="none of them") == {}
+    assert aggregates.totals("default", None, hour, "function")["f"].run_time(0.5)
+    assert aggregates.totals("default", None, hour, "worker", queue="queue of g").keys() == set(map(str, workers))
+    assert aggregates.series("default", None, RANGES["24h"], "queue", function="none of them") == {}
 
 
 def test_slow_reads_time_out(transactional_db, other_session, monkeypatch):
@@ -351,12 +356,12 @@ def test_slow_reads_time_out(transactional_db, other_session, monkeypatch):
     with transaction.atomic(using="default"), other_session.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("LOCK TABLE dhara_minute")
-        with pytest.raises(stats.TooSlow):
-            stats.history("default", None, stats.RANGES["1h"])
-        found = stats.overview("default", None, stats.RANGES["1h"])
+        with pytest.raises(TooSlow):
+            aggregates.history("default", None, RANGES["1h"])
+        found = overview_data.overview("default", None, RANGES["1h"])
         assert (found.slow, found.past) == (["past", "lately"], None)
         cursor.execute("ROLLBACK")
-    assert stats.history("default", None, stats.RANGES["1h"]).total.runs == 0
+    assert aggregates.history("default", None, RANGES["1h"]).total.runs == 0
 
 
 def test_the_shortest_time_limit_applies_and_ends_with_its_block(transactional_db):
@@ -384,11 +389,11 @@ def test_stats_work_with_server_side_binding(database, options):
     an_afternoon()
     a_crew()
     database("bound", **options)
-    for range_ in stats.RANGES.values():
-        assert stats.overview("bound", "default", range_).slow == []
-    hour = stats.RANGES["1h"]
-    assert stats.series("bound", None, hour, "queue", queue="email", function=None).keys() == {"email"}
-    assert stats.totals("bound", "default", hour, "worker")
+    for range_ in RANGES.values():
+        assert overview_data.overview("bound", "default", range_).slow == []
+    hour = RANGES["1h"]
+    assert aggregates.series("bound", None, hour, "queue", queue="email", function=None).keys() == {"email"}
+    assert aggregates.totals("bound", "default", hour, "worker")
     with transaction.atomic("bound"), tuning.time_limit("bound", 2.0):
         rolled_up(sql.on("bound"))
 
@@ -405,15 +410,15 @@ def test_waiting_tasks_are_reported_by_queue(db):
     ):
         a_task(**made)
     Queue.objects.create(backend="default", name="empty", paused_at=ago(9))
-    found = {each.queue: each for each in stats.waiting("default", "default")}
+    found = {each.queue: each for each in current.waiting("default", "default")}
     assert list(found) == ["empty", "later", "mail"]
     assert found["mail"][2:6] == (2, 2, 1, False)
-    now = stats.overview("default", None, stats.RANGES["5m"]).now
+    now = overview_data.overview("default", None, RANGES["5m"]).now
     assert (now - found["mail"].ready_since).total_seconds() == 90
     assert (found["mail"].next_retry - now).total_seconds() == 90
     assert (found["later"].ready, found["later"].scheduled, found["later"].ready_since) == (0, 1, None)
     assert (found["empty"].ready, bool(found["empty"].paused_at)) == (0, True)
-    assert {each.queue for each in stats.waiting("default", None)} == {"empty", "later", "mail", "theirs"}
+    assert {each.queue for each in current.waiting("default", None)} == {"empty", "later", "mail", "theirs"}
 
 
 def test_queues_with_waiting_tasks_are_found_without_reading_the_tasks(db):
@@ -425,7 +430,7 @@ def test_queues_with_waiting_tasks_are_found_without_reading_the_tasks(db):
             " FROM dhara_task, generate_series(1, 20000) AS n"
         )
         cursor.execute("ANALYZE dhara_task")
-        cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {present._WAITING}", {"backend": "default"})
+        cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {current._WAITING}", {"backend": "default"})
         [[[found]]] = cursor.fetchall()
     [lanes] = [node for node in nodes(found["Plan"]) if node["Node Type"] == "Recursive Union"]
     assert (lanes["Actual Rows"], lanes["Shared Hit Blocks"] < 500) == (51, True), lanes["Shared Hit Blocks"]
@@ -448,7 +453,7 @@ def nodes(plan):
 def test_attention_items_are_ordered_by_urgency(db):
     an_afternoon()
     a_crew()
-    found = stats.overview("default", None, stats.RANGES["1h"])
+    found = overview_data.overview("default", None, RANGES["1h"])
     assert found.slow == []
     assert [(item.kind, item.level) for item in found.attention] == [
         ("behind", "harm"), ("paused", "warning"), ("failing", "warning"), ("dead", "warning"), ("late", "warning"),
@@ -471,7 +476,7 @@ def test_workers_of_one_name_are_told_apart(db):
     for pid in (1, 2, 3, 4):
         a_worker(name="smooth", pid=pid, heartbeat_at=ago(40 + pid))
     a_worker(name="other", heartbeat_at=ago(40))
-    [late] = [one for one in stats.overview("default", None, stats.RANGES["1h"]).attention if one.kind == "late"]
+    [late] = [one for one in overview_data.overview("default", None, RANGES["1h"]).attention if one.kind == "late"]
     assert strip_isolates(late.sentence).endswith(": other, smooth (h:1), smooth (h:2) and others."), late.sentence
 
 
@@ -498,7 +503,7 @@ def test_attention_items_depend_on_which_workers_serve_the_queue(db, worker, kin
     a_task(queue="mail", run_at=ago(30))
     if worker is not None:
         a_worker(**worker)
-    assert [item.kind for item in stats.overview("default", None, stats.RANGES["1h"]).attention] == kinds
+    assert [item.kind for item in overview_data.overview("default", None, RANGES["1h"]).attention] == kinds
 
 
 @pytest.mark.parametrize(
@@ -508,38 +513,38 @@ def test_attention_items_depend_on_which_workers_serve_the_queue(db, worker, kin
 def test_a_queue_that_is_behind_names_a_missing_function(db, settings, function, unchecked, kind):
     settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": {"UNCHECKED_FUNCTIONS": unchecked}}}
     a_worker(), a_task(function=function, run_at=ago(90)), a_task(priority=5, run_at=ago(70))
-    [item] = stats.overview("default", None, stats.RANGES["1h"]).attention
+    [item] = overview_data.overview("default", None, RANGES["1h"]).attention
     assert (item.kind, function in item.sentence) == (kind, kind == "function_missing")
 
 
 def test_a_paused_queue_is_reported_as_paused_not_as_unserved(db):
     a_task(queue="mail", run_at=ago(30))
     Queue.objects.create(backend="default", name="mail", paused_at=ago(90))
-    assert [item.kind for item in stats.overview("default", None, stats.RANGES["1h"]).attention] == ["paused"]
+    assert [item.kind for item in overview_data.overview("default", None, RANGES["1h"]).attention] == ["paused"]
 
 
 def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
     a_worker()
     for number in range(9):
         a_task(queue=f"queue {number}", run_at=ago(600 - number))
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     assert [item.queue for item in items] == [*(f"queue {number}" for number in range(5)), ""]
     assert items[-1].sentence == "4 more queues need attention."
     Task.objects.filter(queue__gte="queue 6").delete()
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     assert items[-1].sentence == "1 more queue needs attention."
 
 
 def test_an_old_snapshot_is_reported_with_its_session(frozen_clock, commits, sessions):
     [session] = sessions(1)
-    assert present.find_snapshot_holders(sql.on("default")) == []
+    assert current.find_snapshot_holders(sql.on("default")) == []
     session.connection.execute("SET application_name = 'a report'")
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
     [[started_at]] = session.connection.execute("SELECT pg_catalog.now()")
-    frozen_clock.move_to(started_at + timedelta(seconds=stats.HELD_SECONDS + 1))
-    [holder] = present.find_snapshot_holders(sql.on("default"))
+    frozen_clock.move_to(started_at + timedelta(seconds=HELD_SECONDS + 1))
+    [holder] = current.find_snapshot_holders(sql.on("default"))
     assert holder[:4] == ("session", "a report", holder.user, session.pid)
-    [item] = stats.overview("default", None, stats.RANGES["5m"]).attention
+    [item] = overview_data.overview("default", None, RANGES["5m"]).attention
     assert strip_isolates(item.sentence).startswith("Session a report of")
     session.connection.execute("ROLLBACK")
 
@@ -551,16 +556,16 @@ def test_the_old_snapshot_of_another_role_is_found_by_its_age_in_transactions(
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [[pid]] = cursor.execute("SELECT pg_backend_pid()")
         with a_role_that_sees_only_itself():
-            holders = present.find_snapshot_holders(sql.on("default"), transactions=-1)
+            holders = current.find_snapshot_holders(sql.on("default"), transactions=-1)
         cursor.execute("ROLLBACK")
     assert (pid, None) in [(holder.pid, holder.since) for holder in holders]
 
 
 def test_the_overview_flags_that_sessions_may_be_hidden(a_role_that_sees_only_itself, other_session):
     other_session.ensure_connection()
-    assert not stats.overview("default", None, stats.RANGES["5m"]).hides_sessions
+    assert not overview_data.overview("default", None, RANGES["5m"]).hides_sessions
     with a_role_that_sees_only_itself():
-        assert stats.overview("default", None, stats.RANGES["5m"]).hides_sessions
+        assert overview_data.overview("default", None, RANGES["5m"]).hides_sessions
 
 
 def test_a_dst_change_loses_no_point_without_use_tz(settings):
@@ -570,12 +575,10 @@ def test_a_dst_change_loses_no_point_without_use_tz(settings):
         return timezone.make_naive(when, timezone.get_default_timezone())
 
     now = datetime(2026, 11, 3, 10, 30, tzinfo=UTC)  # clocks were put back on the 1st
-    current = now.replace(minute=0)
-    starts = [current - timedelta(hours=hours) for hours in range(0, 170, 2)]
-    window = aggregates._Window.now(
-        lambda *_: [[on_the_wall(now), on_the_wall(current)]], stats.RANGES["7d"], {"worker": None}
-    )
-    points = window.points({(on_the_wall(start)): stats.Tally(run_seconds=1.0) for start in starts})
+    last_start = now.replace(minute=0)
+    starts = [last_start - timedelta(hours=hours) for hours in range(0, 170, 2)]
+    window = aggregates._Window.now(lambda *_: [[on_the_wall(now), on_the_wall(last_start)]], RANGES["7d"], None)
+    points = window.points({(on_the_wall(start)): Tally(run_seconds=1.0) for start in starts})
     assert [point.start for point in points] == starts[::-1]
     assert [point.tally.run_seconds for point in points] == [1.0] * 85
     assert points[-1].seconds == 1800
@@ -584,7 +587,7 @@ def test_a_dst_change_loses_no_point_without_use_tz(settings):
 def told_of_failures(range_):
     return [
         (item.level, strip_isolates(item.sentence))
-        for item in stats.overview("default", None, range_).attention
+        for item in overview_data.overview("default", None, range_).attention
         if item.kind == "failing"
     ]
 
@@ -597,7 +600,7 @@ def test_current_failures_are_listed_first_and_recovered_functions_are_notices(d
     a_minute(1, function="now", failed=20)
     a_minute(40, function="rare", failed=10)
     a_minute(1, function="rare", failed=2)
-    found = told_of_failures(stats.RANGES["1h"])
+    found = told_of_failures(RANGES["1h"])
     assert [sentence.split()[0] for _level, sentence in found] == ["rare", "now", "silent", "over"]
     assert found[2] == (
         "harm",

@@ -6,10 +6,12 @@ from itertools import pairwise
 import pytest
 from django.db.models import F
 
-from django_dhara import stats
 from django_dhara.database import sql
 from django_dhara.maintenance.pruner import summarize
 from django_dhara.models import Minute, Quarter, Summary
+from django_dhara.stats import aggregates
+from django_dhara.stats.aggregates import RANGES
+from django_dhara.stats.rollup import roll_up
 from tests.support.minutes import a_minute
 
 pytestmark = [pytest.mark.thorough, pytest.mark.django_db, pytest.mark.usefixtures("frozen_clock")]
@@ -21,7 +23,7 @@ def _week(frozen_clock):
         counts = {"completed": number, "failed": number % 3, "run_seconds": number / 4}
         histograms = {"run_histogram": {str(number % 9): number}, "wait_histogram": {"3": 1}}
         a_minute(minutes, function=f"f{number % 4}", backend=f"b{number % 3}", **counts, **histograms)
-    while stats.roll_up(sql.on("default")):
+    while roll_up(sql.on("default")):
         pass
 
 
@@ -31,7 +33,7 @@ def summarize_all():
 
 
 def read(name, backend=None):
-    history = stats.history("default", backend, stats.RANGES[name])
+    history = aggregates.history("default", backend, RANGES[name])
     tallies = [*(point.tally for point in history.points), *history.pairs.values()]
     return list(history.pairs), [(+each.counts, each.run, each.wait, each.run_seconds) for each in tallies]
 
@@ -86,7 +88,7 @@ def test_without_statistics_next_to_nothing_is_stored():
 @pytest.mark.usefixtures("_week")
 def test_summaries_can_be_read_without_use_tz(settings):
     summarize_all()
-    aware = stats.history("default", None, stats.RANGES["7d"]).total.failing_since
+    aware = aggregates.history("default", None, RANGES["7d"]).total.failing_since
     settings.USE_TZ = False
-    naive = stats.history("default", None, stats.RANGES["7d"]).total.failing_since
+    naive = aggregates.history("default", None, RANGES["7d"]).total.failing_since
     assert (naive.tzinfo, naive.timestamp()) == (None, aware.timestamp())

@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 from django.db import connection
 
 from django_dhara.models import Minute, Quarter, Queue, Worker
-from django_dhara.stats import bucket
+from django_dhara.stats.histogram import bucket
 from tests.support.rows import a_task, ago, ahead
 
 MAIL, CHARGE, SHRINK, REPORT, SYNC = (

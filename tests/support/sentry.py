@@ -6,7 +6,7 @@ import sentry_sdk
 from sentry_sdk.transport import Transport
 
 from django_dhara import signals
-from django_dhara.contrib.sentry import listener, monitors
+from django_dhara.contrib.sentry import listener, monitors, reports
 from django_dhara.telemetry import tracing
 from tests.support.observers import report_to
 from tests.support.traces import Received
@@ -18,9 +18,9 @@ def listening(settings, **options):
     sentry_sdk.get_isolation_scope().clear()  # drop the breadcrumbs of other tests
     listener.install()
     yield found
-    signals.task_dead.disconnect(dispatch_uid=listener._UID)
-    signals.task_failing.disconnect(dispatch_uid=listener._UID)
-    signals.attempt_failed.disconnect(dispatch_uid=listener._UID)
+    signals.task_dead.disconnect(reports.report_dead)
+    signals.task_failing.disconnect(reports.report_failing)
+    signals.attempt_failed.disconnect(reports.report_failed)
     signals.task_dead.disconnect(monitors.report_end)
     signals.task_canceled.disconnect(monitors.report_end)
     del tracing.tracers["sentry"]

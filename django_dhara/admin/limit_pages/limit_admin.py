@@ -24,6 +24,7 @@ from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, NamedAdmin
 from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.text import format_name, relative_time_html, visible
+from django_dhara.database import tuning
 from django_dhara.humanize import format_number
 from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
@@ -62,7 +63,7 @@ class LimitAdmin(NamedAdmin):
 
     def list_context(self, request: HttpRequest, alias: str) -> dict[str, Any]:
         try:
-            with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
+            with tuning.time_limit(alias, TIMEOUT_SECONDS, jit="off") as execute:
                 backends = queue_data.configured_queues(alias)
                 summaries = [limits.summarize_limits(execute, backend) for backend in backends]
         except databases.TooSlow:
@@ -103,7 +104,7 @@ class LimitAdmin(NamedAdmin):
         """Show a limit, or one of its keys if the URL has a `key` parameter."""
         requested_key, page_number = _requested_key(request, limit.name), _requested_page(request)
         try:
-            with limits.time_limited_executor(limit.database, TIMEOUT_SECONDS) as execute:
+            with tuning.time_limit(limit.database, TIMEOUT_SECONDS, jit="off") as execute:
                 offset = 0 if requested_key else (page_number - 1) * KEYS_PER_PAGE
                 detail = limits.read_limit_detail(
                     execute,

@@ -14,12 +14,12 @@ from django.utils.html import format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara import stats
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.drawing.charts import HEIGHT, AxisLabel, Bar, Chart, TimeScale
 from django_dhara.humanize import format_number, format_rate, format_short_time
-from django_dhara.stats import RANGES, History, Point, Tally
-from django_dhara.stats.aggregates import sum_tallies
+from django_dhara.stats.aggregates import RANGES, History, Point
+from django_dhara.stats.problems.phrases import describe_range
+from django_dhara.stats.tally import Tally, sum_tallies
 
 PERCENTILES = (("p50", 0.5), ("p95", 0.95))
 #: A chart has at least this many intervals, if its range does.
@@ -66,7 +66,7 @@ def _throughput_chart(history: History, labels: Sequence[str]) -> Chart:
         "last": format_rate((last_tally.completed + last_tally.failed) / minutes),
         "most": format_rate(max(bar.lower + bar.upper for bar in bars)),
         "failed": format_number(total.failed),
-        "range": stats.describe_range(history.range),
+        "range": describe_range(history.range),
     }
     return Chart(
         name="throughput",

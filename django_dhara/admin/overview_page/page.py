@@ -15,7 +15,6 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_dhara import stats
 from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.lists import database_choices
@@ -39,11 +38,22 @@ from django_dhara.models import Queue
 from django_dhara.operate.fleet import is_unhealthy
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
-from django_dhara.stats import COUNT_LIMIT, History, Overview, WorkerInfo
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES, History
 from django_dhara.stats.attention_items import CRITICAL
 from django_dhara.stats.catalog import TYPES
 from django_dhara.stats.collected import format_total
-from django_dhara.stats.current import count_due_in_line, count_not_due, ready_search
+from django_dhara.stats.current import (
+    COUNT_LIMIT,
+    QueueBacklog,
+    StatusCounts,
+    WorkerInfo,
+    count_due_in_line,
+    count_not_due,
+    ready_search,
+)
+from django_dhara.stats.overview_data import Overview
+from django_dhara.stats.problems.phrases import describe_range
 from django_dhara.tasks.shards import database_of
 
 _LABELS = {
@@ -64,8 +74,8 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     if unsupported_database := databases.unsupported(request):
         return {"is_shown": False, "unsupported": unsupported_database}
     alias = databases.selected_alias(request)
-    time_range = stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
-    range_urls = {key: f"?{urlencode({'range': key, **databases.query_params(alias)})}" for key in stats.RANGES}
+    time_range = RANGES.get(request.GET.get("range", ""), RANGES[_DEFAULT_RANGE])
+    range_urls = {key: f"?{urlencode({'range': key, **databases.query_params(alias)})}" for key in RANGES}
     context: dict[str, Any] = {
         "is_shown": True,
         "ranges": [(_LABELS[key], url, key == time_range.name) for key, url in range_urls.items()],
@@ -79,7 +89,7 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
             unmigrated = {database_of(shard) for shard, reading in readings.items() if reading.is_not_migrated}
             return {**context, "trouble": trouble, "is_not_migrated": alias in unmigrated}
     try:
-        overview = stats.overview(alias, None, time_range)
+        overview = overview_data.overview(alias, None, time_range)
     except Error as error:
         return {**context, "trouble": type(error).__name__, "is_not_migrated": is_not_migrated(error)}
     links = AdminUrls(alias, getattr(request, "current_app", None))
@@ -92,7 +102,7 @@ def _content_context(overview: Overview, links: AdminUrls, *, may_see_workers: b
     chart_list = graphs.build_charts(charted) if charted else []
     return {
         "now": overview.now,
-        "in_words": stats.describe_range(overview.range),
+        "in_words": describe_range(overview.range),
         "items": [*_attention_items(overview, links)],
         "is_slow": bool(overview.slow),
         "hides_sessions": overview.hides_sessions,
@@ -164,7 +174,7 @@ class Card(NamedTuple):
     kind: str = ""
 
 
-def _main_cards(overview: Overview, counts: stats.StatusCounts, links: AdminUrls) -> Iterator[Card]:
+def _main_cards(overview: Overview, counts: StatusCounts, links: AdminUrls) -> Iterator[Card]:
     """Yield the figures that say whether work is piling up, being done, or failing."""
     yield _ready_card(overview, format_capped_count(counts.ready, COUNT_LIMIT), links)
     busy_slots, total_slots = map(format_number, overview.slots)
@@ -174,7 +184,7 @@ def _main_cards(overview: Overview, counts: stats.StatusCounts, links: AdminUrls
     died_count = overview.past.total.counts["dead"] if overview.past else 0
     # A task that is retried by hand can die more than once.
     text = ngettext("%(number)s death in %(range)s", "%(number)s deaths in %(range)s", died_count)
-    detail = text % {"number": format_number(died_count), "range": stats.describe_range(overview.range)}
+    detail = text % {"number": format_number(died_count), "range": describe_range(overview.range)}
     dead_text = format_capped_count(counts.dead, COUNT_LIMIT)
     kind = "critical" if any(item.kind == "dead" for item in overview.attention) else ""
     yield Card(_("Dead tasks"), dead_text, detail if overview.past else "", links.page("task_dead"), kind)
@@ -208,7 +218,7 @@ def _ready_card(overview: Overview, number: str, links: AdminUrls) -> Card:
     return Card(_("Ready"), number, detail, url, "critical" if wait_seconds >= 60 else "")
 
 
-def _held_card(counts: stats.StatusCounts, queues: Sequence[stats.QueueBacklog], links: AdminUrls) -> Iterator[Card]:
+def _held_card(counts: StatusCounts, queues: Sequence[QueueBacklog], links: AdminUrls) -> Iterator[Card]:
     in_line, is_capped = count_due_in_line(counts, queues)
     parts = (
         (_("%s waiting for other tasks"), counts.awaiting, counts.awaiting >= COUNT_LIMIT),

@@ -18,7 +18,6 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara import stats
 from django_dhara.admin import databases
 from django_dhara.admin.links import link_or_text
 from django_dhara.admin.overview_page.tables import Cell, Table
@@ -26,8 +25,11 @@ from django_dhara.admin.text import NAME_LENGTH, age_html, colored_label, format
 from django_dhara.conf.shards import sharded_backends
 from django_dhara.database.setup_errors import is_not_migrated
 from django_dhara.humanize import format_capped_count, format_number, format_rate
-from django_dhara.stats import COUNT_LIMIT, Overview
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.stats.attention_items import CRITICAL
+from django_dhara.stats.current import COUNT_LIMIT
+from django_dhara.stats.overview_data import Overview
 from django_dhara.tasks.shards import database_of
 from django_dhara.telemetry import log_lines
 
@@ -82,7 +84,7 @@ def _start_reading(shard: str) -> _Read:
 def _read(read: _Read, shard: str, database: str) -> None:
     try:
         try:
-            overview = stats.overview(database, shard, stats.RANGES["5m"])
+            overview = overview_data.overview(database, shard, RANGES["5m"])
         finally:
             connections.close_all()
     except Error as error:

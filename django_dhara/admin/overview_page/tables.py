@@ -16,8 +16,10 @@ from django_dhara.admin.worker_pages.profile import worker_badge
 from django_dhara.admin_urls import AdminUrls
 from django_dhara.humanize import format_number, format_rate, format_short_time
 from django_dhara.operate.fleet import is_unhealthy
-from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, History, Overview, QueueBacklog, Tally, WorkerInfo
-from django_dhara.stats.current import ready_search
+from django_dhara.stats.aggregates import History
+from django_dhara.stats.current import COUNT_LIMIT, DEPTH_LIMIT, QueueBacklog, WorkerInfo, ready_search
+from django_dhara.stats.overview_data import Overview
+from django_dhara.stats.tally import Tally
 
 #: The maximum number of rows in a table, and the maximum displayed length of a function's path.
 MAX_ROWS, MAX_FUNCTION_LENGTH = 30, 100

@@ -14,7 +14,6 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_dhara import stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.drawing.sparkline import draw_sparkline
@@ -37,11 +36,12 @@ from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_s
 from django_dhara.models import Queue
 from django_dhara.search.state_words import Pending, state_label
 from django_dhara.states import State
-from django_dhara.stats import RANGES, Point
-from django_dhara.stats.aggregates import sum_tallies
+from django_dhara.stats import aggregates
+from django_dhara.stats.aggregates import RANGES, Point
 from django_dhara.stats.collected import format_total
 from django_dhara.stats.current import count_not_due
 from django_dhara.stats.overview_data import load_section
+from django_dhara.stats.tally import sum_tallies
 
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
@@ -103,7 +103,7 @@ class QueueAdmin(NamedAdmin):
     def _function_rows(self, queues: QueueData, row: QueueRow) -> list[dict[str, Any]]:
         """Return the functions that ran in the last hour, most frequent first."""
         site, alias = self.admin_site.name, queues.database
-        read_totals = partial(stats.totals, alias, row.backend, RANGES["1h"], "function", queue=row.queue)
+        read_totals = partial(aggregates.totals, alias, row.backend, RANGES["1h"], "function", queue=row.queue)
         totals = load_section(queues.slow, "functions", read_totals) or {}
         return [
             {

@@ -13,13 +13,14 @@ from urllib.parse import quote, unquote
 from django.conf import settings
 from django.db.models import F
 
-from django_dhara import stats
 from django_dhara.admin import audit, databases
 from django_dhara.database import tuning
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import ActiveCounts
-from django_dhara.stats import RANGES, Point, QueueBacklog, WorkerInfo
+from django_dhara.stats import aggregates, current
+from django_dhara.stats.aggregates import LIMIT_SECONDS, RANGES, Point
+from django_dhara.stats.current import QueueBacklog, WorkerInfo
 from django_dhara.stats.overview_data import load_section
 from django_dhara.stats.rules import BEHIND_SECONDS
 from django_dhara.tasks.backends import configured_databases
@@ -136,7 +137,7 @@ def load_queues(database: str, history_of: str | None = None, *, with_history: b
     """
     data = QueueData(database, databases.now(database))
     queues_by_backend, pause_times = configured_queues(database), _load_pause_times(database)
-    waiting = load_section(data.slow, "waiting", lambda: stats.waiting(database, None))
+    waiting = load_section(data.slow, "waiting", lambda: current.waiting(database, None))
     backlogs = {(backlog.backend, backlog.queue): backlog for backlog in waiting or ()}
     running = load_section(data.slow, "running", lambda: _read_with_timeout(database, fleet.count_active_tasks))
     active_counts = running or {}
@@ -145,10 +146,10 @@ def load_queues(database: str, history_of: str | None = None, *, with_history: b
     names = {*backlogs, *active_counts, *pause_times, *(recently_served or ()), *configured}
     series: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*queues_by_backend, *(backend for backend, _ in names)}:
-        read_series = partial(stats.series, database, backend, RANGES["1h"], "queue", queue=history_of)
+        read_series = partial(aggregates.series, database, backend, RANGES["1h"], "queue", queue=history_of)
         series[backend] = (load_section(data.slow, "past", read_series) if with_history else None) or {}
         names |= {(backend, queue) for queue in series[backend]}
-    workers = load_section(data.slow, "workers", lambda: stats.workers(database, None)) or []
+    workers = load_section(data.slow, "workers", lambda: current.workers(database, None)) or []
     authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in pause_times.items() if at])
     idle_queues = names - backlogs.keys() - active_counts.keys() - {name for name, at in pause_times.items() if at}
     for backend, queue in sorted(sorted(names, key=lambda name: (name in idle_queues, name))[:MAX_QUEUES]):
@@ -171,7 +172,7 @@ def load_queues(database: str, history_of: str | None = None, *, with_history: b
 
 
 def _read_with_timeout(database: str, load: Callable[[str], T]) -> T:
-    with tuning.time_limit(database, stats.LIMIT_SECONDS):
+    with tuning.time_limit(database, LIMIT_SECONDS):
         return load(database)
 
 

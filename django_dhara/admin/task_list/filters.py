@@ -24,7 +24,7 @@ from django_dhara.search import Search, Term, Value
 from django_dhara.search.sources import USE_INDEXES
 from django_dhara.search.state_words import NOT_DUE, SHOWN_STATE, SHOWN_STATES, Pending
 from django_dhara.states import FINAL, State
-from django_dhara.stats import COUNT_LIMIT
+from django_dhara.stats.current import COUNT_LIMIT
 
 #: The maximum number of choices in a filter.
 MAX_CHOICES = 30

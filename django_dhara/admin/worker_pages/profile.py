@@ -27,7 +27,8 @@ from django_dhara.admin.text import (
 )
 from django_dhara.humanize import format_number, format_period
 from django_dhara.operate.fleet import Status, is_unhealthy, serves_queue
-from django_dhara.stats import Point, Tally
+from django_dhara.stats.aggregates import Point
+from django_dhara.stats.tally import Tally
 
 #: The maximum number of other workers, and of queues, that a worker's status names.
 MAX_NAMED = 10

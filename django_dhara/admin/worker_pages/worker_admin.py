@@ -40,8 +40,7 @@ from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import PRESENT, Status
 from django_dhara.states import State
-from django_dhara.stats import LOST_SECONDS
-from django_dhara.stats.current import RECENTLY_LOST
+from django_dhara.stats.current import LOST_SECONDS, RECENTLY_LOST
 
 
 class StatusFilter(Filter):

@@ -10,12 +10,14 @@ from uuid import UUID
 from django.db.models import Count, F, QuerySet, Window
 from django.db.models.functions import RowNumber
 
-from django_dhara import stats
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import visible, visible_lines
 from django_dhara.database import sql
+from django_dhara.database.tuning import TooSlow
 from django_dhara.models import Command, Task
-from django_dhara.stats import RANGES, Point, Tally
+from django_dhara.stats import aggregates
+from django_dhara.stats.aggregates import RANGES, Point
+from django_dhara.stats.tally import Tally
 
 #: The maximum number of running tasks to show per worker, in the worker list and on the detail page.
 MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
@@ -45,16 +47,16 @@ def running_tasks(alias: str, workers: Iterable[UUID], named: int) -> dict[UUID,
 def recent_totals(alias: str) -> Mapping[str, Tally | None]:
     """Return the statistics of the last five minutes, by worker id. Each is None if they take too long to load."""
     try:
-        return defaultdict(Tally, stats.totals(alias, None, RANGES["5m"], "worker"))
-    except stats.TooSlow:
+        return defaultdict(Tally, aggregates.totals(alias, None, RANGES["5m"], "worker"))
+    except TooSlow:
         return defaultdict(lambda: None)
 
 
 def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
     """Return a worker's statistics for each minute of the last hour."""
     try:
-        return stats.series(alias, None, RANGES["1h"], worker=worker)[""]
-    except stats.TooSlow:
+        return aggregates.series(alias, None, RANGES["1h"], worker=worker)[""]
+    except TooSlow:
         return []
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import sentry_sdk
 from sentry_sdk.types import Event, Hint
 
 from django_dhara.conf import project
@@ -20,10 +21,11 @@ _TABLE_PREFIX = "dhara_"
 _NEUTRAL_PREFIXES = ("sentry.", "messaging.", "dhara.", "code.", "thread.")
 
 
-def may_send_arguments(options: Mapping[str, Any]) -> bool:
-    """Return whether the project allows sending task arguments. `options` are the Sentry client's options."""
+def may_send_arguments() -> bool:
+    """Return whether the project allows sending task arguments."""
     if project.read_with_fallbacks().sentry_arguments:
         return True
+    options: Mapping[str, Any] = sentry_sdk.get_client().options
     categories = options.get("data_collection")
     is_disabled = isinstance(categories, Mapping) and not categories.get("queues", True)
     return options.get("send_default_pii") is True and not is_disabled

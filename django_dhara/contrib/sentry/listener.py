@@ -6,6 +6,7 @@ same error appear as one issue. Arguments are sent only with `DHARA["SENTRY_ARGU
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import sentry_sdk
@@ -18,8 +19,7 @@ from django_dhara.contrib.sentry import arguments, monitors, own_queue, reports,
 from django_dhara.contrib.sentry.tracer import SentryTracer
 from django_dhara.telemetry import tracing
 
-#: The `dispatch_uid` of the receivers, so that each is connected only once.
-_UID = "django_dhara.contrib.sentry"
+_add_processor_once = cache(add_global_event_processor)
 
 
 def install() -> None:
@@ -31,16 +31,11 @@ def install() -> None:
     if project.read_with_fallbacks().sentry_monitors:
         signals.task_dead.connect(monitors.report_end)
         signals.task_canceled.connect(monitors.report_end)
-    signals.task_dead.connect(reports.report_dead, dispatch_uid=_UID)
-    signals.task_failing.connect(reports.report_failing, dispatch_uid=_UID)
+    signals.task_dead.connect(reports.report_dead)
+    signals.task_failing.connect(reports.report_failing)
     if project.read_with_fallbacks().sentry_attempts:
-        signals.attempt_failed.connect(reports.report_failed, dispatch_uid=_UID)
-    if filter_event not in _installed_processors:
-        _installed_processors.append(filter_event)
-        add_global_event_processor(filter_event)
-
-
-_installed_processors: list[Any] = []
+        signals.attempt_failed.connect(reports.report_failed)
+    _add_processor_once(filter_event)
 
 
 def _flush(**kwargs: Any) -> None:
@@ -54,7 +49,7 @@ def filter_event(event: Event, hint: Hint) -> Event | None:
     record = hint.get("log_record")
     if reports.is_reported_already(record):
         return None
-    if arguments.may_send_arguments(sentry_sdk.get_client().options):
+    if arguments.may_send_arguments():
         return arguments.without_private_parts(event)
     if hasattr(record, "dhara_event"):  # it may have the traceback of a hook, which gets the arguments
         event = arguments.without_arguments(event, hint)

@@ -73,15 +73,14 @@ def report_error(error: Exception) -> None:
     """Report the error of a function that runs without a worker. Call this within `isolate()`."""
     with sentry_sdk.isolation_scope() as scope:
         scope.set_tag("dhara.error", f"{type(error).__module__}.{type(error).__qualname__}")
-        if not arguments.may_send_arguments(sentry_sdk.get_client().options):
+        if not arguments.may_send_arguments():
             scope.clear_breadcrumbs()
             scope.add_event_processor(arguments.without_arguments)
         sentry_sdk.capture_exception(error)
 
 
 def _send_event(result: Any, level: str, *, with_exception: bool = True) -> None:
-    client = sentry_sdk.get_client()
-    if not client.is_active():
+    if not sentry_sdk.get_client().is_active():
         return
     log_fields, function = signals.current_log_fields.get(), result.task.module_path
     last_error = result.errors[-1] if result.errors else None
@@ -96,9 +95,8 @@ def _send_event(result: Any, level: str, *, with_exception: bool = True) -> None
         if breaker := log_fields.get("_breaker"):  # an outage must not join an issue that someone has archived
             scope.fingerprint = ["django_dhara", log_lines.BREAKER_OPENED.name, breaker]
             scope.set_tag("dhara.breaker", breaker)
-        for name, value in _build_tags(result, log_fields, class_path).items():
-            scope.set_tag(f"dhara.{name}", value)
-        include_arguments = arguments.may_send_arguments(client.options)
+        scope.set_tags(_build_tags(result, log_fields, class_path))
+        include_arguments = arguments.may_send_arguments()
         scope.set_context("dhara", _build_context(result, log_fields, include_arguments=include_arguments))
         if not include_arguments:
             scope.add_event_processor(arguments.without_arguments)
@@ -118,11 +116,11 @@ def _scope_without_breadcrumbs() -> Scope:
 
 def _build_tags(result: Any, log_fields: Any, class_path: str) -> dict[str, str]:
     return {
-        "function": result.task.module_path,
-        "queue": result.task.queue_name,
-        "backend": result.backend,
-        "outcome": str(log_fields.get("outcome", "lost")),
-        "error": class_path,
+        "dhara.function": result.task.module_path,
+        "dhara.queue": result.task.queue_name,
+        "dhara.backend": result.backend,
+        "dhara.outcome": str(log_fields.get("outcome", "lost")),
+        "dhara.error": class_path,
     }
 
 

@@ -99,7 +99,7 @@ class _RunMask:
     @cached_property
     def _arguments(self) -> Secrets:
         run = self._run()
-        return all_as_secrets(run.claim.payload) if run and not _may_send_arguments() else Secrets()
+        return all_as_secrets(run.claim.payload) if run and not arguments.may_send_arguments() else Secrets()
 
     def mask_event(self, event: Event, hint: Hint) -> Event:
         """Local variables are left out, since a short secret cannot be recognized among them."""
@@ -125,11 +125,7 @@ def isolate(function: str, context: dict[str, Any]) -> Iterator[Scope]:
 def _prepare_event(function: str, event: Event, hint: Hint) -> Event:
     if event.get("type") is None:  # and not, for example, a transaction that the function has started
         event["transaction"] = function
-    if _may_send_arguments():
+    if arguments.may_send_arguments():
         return event
     event.pop("breadcrumbs", None)  # they can quote the arguments, as in a log line or a Redis key
     return arguments.without_arguments(event, hint)
-
-
-def _may_send_arguments() -> bool:
-    return arguments.may_send_arguments(sentry_sdk.get_client().options)

@@ -8,9 +8,10 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 
-from django_dhara import stats
 from django_dhara.backend import DharaBackend
 from django_dhara.management import flags, overview_text
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES, Range
 
 
 class Command(flags.Command):
@@ -32,11 +33,11 @@ class Command(flags.Command):
             self.for_each_backend(options["backend"], lambda backend: self._print(backend, options["range"]))
             return
         backend = flags.get_backend(options["backend"])
-        overview = stats.overview(backend.settings.database, backend.alias, options["range"])
+        overview = overview_data.overview(backend.settings.database, backend.alias, options["range"])
         self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
 
-    def _print(self, backend: DharaBackend, range_: stats.Range) -> None:
-        overview = stats.overview(backend.settings.database, backend.alias, range_)
+    def _print(self, backend: DharaBackend, range_: Range) -> None:
+        overview = overview_data.overview(backend.settings.database, backend.alias, range_)
         width, _ = shutil.get_terminal_size((100, 24))
         title = overview_text.format_title(backend.alias, overview)
         for line in overview_text.format_overview(overview, title, width=width):
@@ -45,12 +46,12 @@ class Command(flags.Command):
 
 def add_range(parser: CommandParser, *, default: str) -> None:
     """Add the --range option."""
-    names = ", ".join(stats.RANGES)
+    names = ", ".join(RANGES)
     help_text = f"Period to show: {names}. Default: {default}."
     flags.add(parser, "--range", "DHARA_RANGE", help_text, read=_parse_range, default=default, metavar="RANGE")
 
 
-def _parse_range(raw: str) -> stats.Range:
-    if raw not in stats.RANGES:
-        raise argparse.ArgumentTypeError(f"must be one of {', '.join(stats.RANGES)}, not {raw!r}")
-    return stats.RANGES[raw]
+def _parse_range(raw: str) -> Range:
+    if raw not in RANGES:
+        raise argparse.ArgumentTypeError(f"must be one of {', '.join(RANGES)}, not {raw!r}")
+    return RANGES[raw]

@@ -9,12 +9,13 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
-from django_dhara import stats
 from django_dhara.management import database_errors, flags, overview_text
 from django_dhara.management.commands.dhara_stats import add_range
 from django_dhara.management.overview_text import Line
 from django_dhara.management.terminal import Terminal
-from django_dhara.stats import Overview
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES, Range
+from django_dhara.stats.overview_data import Overview
 
 #: The interval between screen updates.
 REFRESH_SECONDS = 2.0
@@ -41,7 +42,7 @@ class Command(flags.Command):
 class _View:
     """Holds the data that is shown on the screen, and refreshes it periodically."""
 
-    def __init__(self, backend: str, database: str, range_: stats.Range) -> None:
+    def __init__(self, backend: str, database: str, range_: Range) -> None:
         self._backend, self._database, self._range = backend, database, range_
         self._overview: Overview | None = None
         self._error_message = ""
@@ -58,14 +59,14 @@ class _View:
                 case "q" | "Q" | "\x04":
                     return
                 case "r":
-                    names = list(stats.RANGES)
-                    self._range = stats.RANGES[names[(names.index(self._range.name) + 1) % len(names)]]
+                    names = list(RANGES)
+                    self._range = RANGES[names[(names.index(self._range.name) + 1) % len(names)]]
                     due_at = 0.0
 
     def _update(self) -> None:
         try:
             with database_errors.as_command_errors():
-                self._overview = stats.overview(self._database, self._backend, self._range)
+                self._overview = overview_data.overview(self._database, self._backend, self._range)
             self._error_message = ""
         except CommandError as error:
             self._error_message = str(error)

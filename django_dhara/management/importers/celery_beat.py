@@ -176,12 +176,8 @@ def _translate_entry(entry: Any) -> Translation:
     if entry.id in running_entries():
         raise RowNotNeeded(_RUNS_FROM_CODE_MESSAGE)
     definition = entry.definition
-    translation = _translate_call(
-        definition["task"],
-        definition.get("args") or (),
-        definition.get("kwargs") or {},
-        definition.get("options") or {},
-    )
+    args, kwargs = definition.get("args") or (), definition.get("kwargs") or {}
+    translation = _translate_call(definition["task"], args, kwargs, definition.get("options") or {})
     recurrence = recurrence_of(definition["schedule"], timezone=entry.timezone)
     translation.notes += [
         *_crontab_warnings(definition["schedule"]),
@@ -214,13 +210,7 @@ def _schedules_of_entries() -> list[str]:
 
 
 ENTRIES = _BeatScheduleTable(
-    name="CELERY_BEAT_SCHEDULE",
-    translate=_translate_entry,
-    waiting="",
-    take="",
-    taken="",
-    give_back="",
-    shared_schedules=_schedules_of_entries,
+    name="CELERY_BEAT_SCHEDULE", translate=_translate_entry, shared_schedules=_schedules_of_entries
 )
 
 _MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"

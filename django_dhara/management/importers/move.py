@@ -130,12 +130,8 @@ class Importer:
         definition = build_definition(spec.name, self.owner, spec.when, translation.call, max_bytes=max_bytes)
         if self._schedules_named(spec.name).exists():
             raise RowNotMovable("Dhara already has a schedule with this name. If they differ, rename one of them.")
-        self.report.add(
-            "schedule",
-            row.id,
-            f"{spec.name}: {_describe_task(translation.task)}",
-            [_describe_timing(spec), *translation.notes],
-        )
+        notes = [_describe_timing(spec), *translation.notes]
+        self.report.add("schedule", row.id, f"{spec.name}: {_describe_task(translation.task)}", notes)
         return definition, spec
 
     def _schedules_named(self, name: str) -> QuerySet[Schedule]:

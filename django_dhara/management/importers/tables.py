@@ -23,7 +23,7 @@ class Table:
     name: str
     id_type: str = "bigint"
     #: `waiting` is the WHERE condition that selects the rows to move, and `order` is their ORDER BY clause.
-    waiting: str
+    waiting: str = ""
     order: str = "theirs.id"
     #: The columns that are passed to `translate`.
     columns: str = "theirs.*"
@@ -31,11 +31,11 @@ class Table:
     translate: Callable[[Any], Translation]
     #: The SET clause that hides a row from the other queue's workers. In it, `schedule` is the id of the schedule that
     #: was created from the row, or NULL.
-    take: str
+    take: str = ""
     #: Used by --undo. `taken` is the WHERE condition that matches moved rows that can be restored, and `give_back` is
     #: the SET clause that restores a task.
-    taken: str
-    give_back: str
+    taken: str = ""
+    give_back: str = ""
     #: Used by --undo. `schedule_id` is an SQL expression for the id (as text) of the schedule created from a row, and
     #: `resume` is the SET clause that restores the row. The clause can use the parameters `is_on`, `last_slot`,
     #: `next_slot` and `slots_left`.

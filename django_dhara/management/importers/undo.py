@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from django_dhara.backend import DharaBackend
@@ -57,11 +57,9 @@ class Undo:
         for [name] in self._execute(table.outdated, params) if table.outdated else ():
             self.report.add("stays", name, _OUTDATED)
         if table.resume:
-            for schedules in fetch_batches(
-                database, self._with_row_lock(_SCHEDULES.format(table=table), "ours"), params
-            ):
-                for schedule in schedules:
-                    self._restore_schedule(table, schedule)
+            query = self._with_row_lock(_SCHEDULES.format(table=table), "ours")
+            for schedule in chain.from_iterable(fetch_batches(database, query, params)):
+                self._restore_schedule(table, schedule)
         for tasks in fetch_batches(database, self._with_row_lock(_TASKS, "ours"), params):
             self._restore_tasks(table, tasks)
         if self.applies and table.after_undo:

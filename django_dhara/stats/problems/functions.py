@@ -13,7 +13,7 @@ from django_dhara.humanize import format_capped_count, format_duration, format_n
 from django_dhara.search.state_words import Pending
 from django_dhara.search.times import format_moment
 from django_dhara.stats import catalog, failures
-from django_dhara.stats.aggregates import RANGES, Range, Tally
+from django_dhara.stats.aggregates import RANGES, Range
 from django_dhara.stats.attention_items import AttentionItem, Level
 from django_dhara.stats.current import (
     COUNT_LIMIT,
@@ -23,6 +23,7 @@ from django_dhara.stats.current import (
 from django_dhara.stats.problems.facts import Facts
 from django_dhara.stats.problems.phrases import describe_range, join_names
 from django_dhara.stats.rules import FAILED_SHARE, failure_level
+from django_dhara.stats.tally import Tally
 from django_dhara.telemetry.task_warnings import describe_kind
 
 

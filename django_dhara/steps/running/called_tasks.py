@@ -117,10 +117,8 @@ def _raise_failure(steps: Steps, record: Record, failure: str) -> NoReturn:
 def _end_calls(steps: Steps, record: Record, **changes: Any) -> Record:
     new_record = replace(record, **changes)
     with steps.store.atomic():
-        steps.check_size(new_record)
         # The step changes from OPEN to SENT by itself when its tasks end, but not while this task is running.
-        if not steps.store.update(record, new_record):
-            raise steps.conflict(record)
+        steps.update(record, new_record)
         if not new_record.borrows_results:
             steps.store.release_calls(record.name)
     steps.committed(new_record)

@@ -7,9 +7,10 @@ from functools import partial
 from time import monotonic
 from typing import NamedTuple
 
-from django_dhara import stats
 from django_dhara.database.sql import Execute
 from django_dhara.run import announcements
+from django_dhara.stats.record import Recorder
+from django_dhara.stats.tally import Tally
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.claim.prefetch import Load
 from django_dhara.worker.runs import ClaimedRuns
@@ -22,7 +23,7 @@ class WorkerState(NamedTuple):
     """A snapshot of a worker's state, for its metrics and liveness probe."""
 
     #: The counts of runs settled since the worker started, by backend, queue and function.
-    totals: dict[tuple[str, str, str], stats.Counts]
+    totals: dict[tuple[str, str, str], Tally]
     load: Load
     #: Seconds since the control loop last ran.
     silent_seconds: float
@@ -44,7 +45,7 @@ class Summary:
         self,
         backend: type,
         worker: str,
-        recorder: stats.Recorder,
+        recorder: Recorder,
         count: Callable[[], tuple[int, int]],
         runs: ClaimedRuns,
     ) -> None:

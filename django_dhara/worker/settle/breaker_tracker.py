@@ -12,7 +12,6 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_dhara import stats
 from django_dhara.database import turns
 from django_dhara.database.sql import Execute
 from django_dhara.limits import breaker_tasks, breakers
@@ -23,6 +22,7 @@ from django_dhara.run import announcements
 from django_dhara.run.announcements import FailureReport, HeldException
 from django_dhara.run.state import Run
 from django_dhara.states import EXPECTED, FINAL, Discarded, Failed, HandedBack, Outcome, Snoozed, State, TimedOut
+from django_dhara.stats.record import Event, Recorder
 from django_dhara.tasks import registry
 from django_dhara.worker.settle.lasting_failures import MAX_GAP_SECONDS, MIN_GAP_SECONDS
 
@@ -42,7 +42,7 @@ class BreakerTracker:
         on_dead: called with the tasks that a breaker has made DEAD.
     """
 
-    def __init__(self, runs: ClaimedRuns, recorder: stats.Recorder, on_dead: Callable[[list[UUID]], None]) -> None:
+    def __init__(self, runs: ClaimedRuns, recorder: Recorder, on_dead: Callable[[list[UUID]], None]) -> None:
         self._runs, self._recorder, self._on_dead = runs, recorder, on_dead
         self._worker, self._backend, self._alias, self._options = runs.origin
         self._results: dict[str, list[RunResult]] = {}
@@ -148,7 +148,7 @@ class BreakerTracker:
 
     def _announce_dead(self, execute: Execute, tasks: list[breaker_tasks.DeadTask]) -> None:
         for task in tasks:
-            self._recorder.add(stats.Event(self._alias, task.queue, task.function, "dead"))
+            self._recorder.add(Event(self._alias, task.queue, task.function, "dead"))
         if ids := [task.id for task in tasks]:
             self._runs.run_on_signal_thread(
                 partial(announcements.announce_given_up, self._backend, self._options.database, ids)

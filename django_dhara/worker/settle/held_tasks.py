@@ -12,7 +12,6 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_dhara import stats
 from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.session import BUSY_SECONDS
@@ -28,6 +27,7 @@ from django_dhara.limits.claim_planner import FIRST_LANE
 from django_dhara.operate.after_commit import cancel_late_parts
 from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.stats import survey
+from django_dhara.stats.record import Event, Recorder
 from django_dhara.tasks import registry
 from django_dhara.tasks.shards import is_sharded
 
@@ -63,7 +63,7 @@ class Releaser:
         worker: UUID,
         options: Options,
         coordinator: ClaimCoordinator,
-        recorder: stats.Recorder,
+        recorder: Recorder,
         run_on_signal_thread: Callable[..., None],
     ) -> None:
         self._worker, self._options, self._coordinator = worker, options, coordinator
@@ -210,7 +210,7 @@ class Releaser:
         if canceled_tasks := [task for task in decided if task.reason not in (None, NOT_NEEDED)]:
             self._run_on_signal_thread(partial(announce_decided, self._options.database, canceled_tasks))
         for task in canceled_tasks:
-            self._recorder.add(stats.Event(task.backend, task.queue, task.function, "canceled"))
+            self._recorder.add(Event(task.backend, task.queue, task.function, "canceled"))
         if any(task.state == State.HELD for task in decided):
             self._coordinator.expect_held_tasks()
         if decided:

@@ -17,7 +17,8 @@ from django_dhara.limits import breakers
 from django_dhara.run.announcements import Call, FailureReport, HeldException
 from django_dhara.run.state import Run
 from django_dhara.states import EXPECTED, QUEUED, Error, Failed, Outcome, State, TimedOut
-from django_dhara.stats import Recorder, failures
+from django_dhara.stats import failures
+from django_dhara.stats.record import Recorder
 from django_dhara.stats.rules import FAILED_RUNS
 
 #: How often the failures are checked, and for how long each of them is. A function's first failures get one such

@@ -10,11 +10,12 @@ from django.db import connection
 from django.db.models import F, Max
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import Breaker, Limit, Retry, Snooze, cancel, chain, limits, schedules, signals, stats, task
+from django_dhara import Breaker, Limit, Retry, Snooze, cancel, chain, limits, schedules, signals, task
 from django_dhara.database import sql
 from django_dhara.models import Attempt, BreakerKey, Schedule, Task
 from django_dhara.states import State
-from django_dhara.stats import breakers, failures
+from django_dhara.stats import breakers, failures, overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.stats.limits import LimitsSummary, summarize_limits
 from django_dhara.tasks import registry
 from tests.support.doctor import shared_findings
@@ -131,7 +132,7 @@ def kinds(alerts):
 
 def listed():
     """The levels of the overview's problems, apart from the note on retries."""
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     return {item.kind: item.level for item in items if item.kind != "retries"}
 
 

@@ -7,8 +7,10 @@ import django
 import pytest
 from django.utils.log import AdminEmailHandler
 
-from django_dhara import Breaker, Retry, enqueue_many, signals, stats, task
+from django_dhara import Breaker, Retry, enqueue_many, signals, task
 from django_dhara.models import Task
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from django_dhara.telemetry import floods
 from tests.support.sentry import listening
 from tests.support.stepped.world import HOUR, MINUTE, World, row
@@ -179,7 +181,9 @@ def test_a_retry_that_lasts_is_reported_with_its_cause(world, events, mails, mon
     [event], [subject] = events, mails()
     assert [error["type"] for error in event["exception"]["values"]] == ["KeyError", "Retry"]
     assert "caused by builtins.KeyError" in subject
-    [item] = [each for each in stats.overview("default", None, stats.RANGES["1h"]).attention if each.level != "notice"]
+    [item] = [
+        each for each in overview_data.overview("default", None, RANGES["1h"]).attention if each.level != "notice"
+    ]
     assert item.error_classes == ("builtins.KeyError",)
 
 

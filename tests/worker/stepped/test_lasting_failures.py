@@ -10,12 +10,13 @@ from uuid import uuid4
 
 import pytest
 
-from django_dhara import Retry, Snooze, signals, stats, task
+from django_dhara import Retry, Snooze, signals, task
 from django_dhara.contrib.celery import Celery
 from django_dhara.mail.delivery import MessageDeferred
 from django_dhara.models import Attempt, Task
 from django_dhara.retry import exponential
-from django_dhara.stats import failures
+from django_dhara.stats import failures, overview_data
+from django_dhara.stats.aggregates import RANGES
 from tests.support.stepped.world import DAY, HOUR, MINUTE, World, by_hand, row
 
 
@@ -69,7 +70,7 @@ def alerts(world):
 
 
 def problems():
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     return [item for item in items if item.level != "notice"]
 
 

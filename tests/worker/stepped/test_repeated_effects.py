@@ -4,9 +4,11 @@ from asyncio import CancelledError
 
 import pytest
 
-from django_dhara import cancel, stats
+from django_dhara import cancel
 from django_dhara import task as declare
 from django_dhara.models import RunLog
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from tests.app.tasks import add, mark
 from tests.support.rows import ago
 from tests.support.stepped.world import by_hand, history, row
@@ -28,7 +30,7 @@ def warnings(task):
 
 def levels():
     return [
-        item.level for item in stats.overview("default", None, stats.RANGES["1h"]).attention if item.kind == "warned"
+        item.level for item in overview_data.overview("default", None, RANGES["1h"]).attention if item.kind == "warned"
     ]
 
 

@@ -2,9 +2,11 @@
 
 import pytest
 
-from django_dhara import Limit, Rate, Snooze, cancel, limits, pause, signals, stats, task
+from django_dhara import Limit, Rate, Snooze, cancel, limits, pause, signals, task
 from django_dhara.humanize import strip_isolates
 from django_dhara.models import Minute
+from django_dhara.stats import overview_data
+from django_dhara.stats.aggregates import RANGES
 from tests.support.stepped.world import HOUR, MINUTE
 
 CRM = Rate(9, seconds=1, per="tenant", name="throttled-crm")
@@ -46,7 +48,7 @@ def sleep(context, tenant="acme"):
 
 
 def reported():
-    items = stats.overview("default", None, stats.RANGES["1h"]).attention
+    items = overview_data.overview("default", None, RANGES["1h"]).attention
     return [item.function.rpartition(".")[2] for item in items if item.kind == "throttled"]
 
 
@@ -186,7 +188,7 @@ def test_one_long_throttle_is_a_warning_and_nobody_is_told_to_raise_the_limit(wo
     world.start()
     for seconds in 3 * MINUTE + 5, 2 * HOUR:
         world.run(seconds, step=seconds / 10)
-        items = stats.overview("default", None, stats.RANGES["1h"]).attention
+        items = overview_data.overview("default", None, RANGES["1h"]).attention
         assert [(item.kind, item.level) for item in items] == [("throttled", "warning")]
 
 
