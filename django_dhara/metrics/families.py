@@ -136,10 +136,9 @@ def enqueueable_functions() -> set[tuple[str, str, str]]:
 def _run_metrics(
     totals: Mapping[tuple[str, str, str], Tally], functions: Iterable[tuple[str, str, str]]
 ) -> Iterator[Metric]:
-    padded_totals = with_zeros(totals, functions, Tally())
+    padded = with_zeros(totals, functions, Tally())
     for name, text, count_name in _RUN_COUNTERS:
-        values = {labels: tally.counts[count_name] for labels, tally in padded_totals.items()}
-        yield counter(name, text, _FUNCTION_LABELS, values)
+        yield counter(name, text, _FUNCTION_LABELS, {key: tally.counts[count_name] for key, tally in padded.items()})
     text = "Time from when a task was due until it was claimed."
     waits = HistogramMetricFamily("dhara_task_wait_seconds", text, labels=_FUNCTION_LABELS)
     runs = HistogramMetricFamily("dhara_task_run_seconds", "Duration of runs.", labels=_FUNCTION_LABELS)

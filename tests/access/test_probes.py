@@ -171,7 +171,7 @@ def test_a_database_that_does_not_answer_is_503_with_the_reason(db, monkeypatch)
     def refuse(*args):
         raise connection.Database.OperationalError("no\nroute")
 
-    monkeypatch.setattr(health, "database", refuse)
+    monkeypatch.setattr(health, "_run_checks_on_database", refuse)
     response = ready()
     assert (response.status_code, response["Content-Type"]) == (503, "application/problem+json")
     assert response.json()["detail"] == "database 'default' is not responding: no route"
