@@ -212,19 +212,14 @@ def _commit(connection: Any, commit: Callable[[], None]) -> None:
         return
     callback = _newest_callback(connection)
     _drop_callbacks(connection)
-    if callback is None or _has_failed(connection):
-        commit()
+    if callback is None or _transaction_status(connection) == TransactionStatus.INERROR:
+        commit()  # after a failed query, PostgreSQL silently treats this as a rollback
     elif _write_before_commit(callback.checkpoint, connection):
         commit()
         callback.checkpoint.run.claim.checkpoint = callback.checkpoint.text
     else:
         commit()
         callback()
-
-
-def _has_failed(connection: Any) -> bool:
-    """Return whether a query in the transaction has failed. If so, PostgreSQL silently treats COMMIT as a rollback."""
-    return _transaction_status(connection) == TransactionStatus.INERROR
 
 
 def _transaction_status(connection: Any) -> int | None:
@@ -244,7 +239,7 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     with commits.rollback_on_error(connection):
         # An atomic run has just updated its task in this transaction, so it is known to be able to write the
         # checkpoint.
-        if not (owner.is_atomic or can_write_checkpoint(execute)):
+        if not (owner.is_atomic or execute(_CAN_WRITE, {})[0][0]):
             return False
         if run.lost or not write_checkpoint(execute, owner.worker, run.claim.id, run.claim.lease, checkpoint.text):
             raise lease_lost_error(run)
@@ -258,12 +253,6 @@ _CAN_WRITE = """/* dhara:can_checkpoint */
 SELECT current_setting('transaction_isolation') = 'read committed' AND current_setting('transaction_read_only') = 'off'
        AND has_table_privilege(to_regclass('dhara_task'), 'UPDATE')
 """
-
-
-def can_write_checkpoint(execute: Execute) -> bool:
-    """Return whether the open transaction can update a running task."""
-    [[is_possible]] = execute(_CAN_WRITE, {})
-    return bool(is_possible)
 
 
 #: The task may also be COMPLETED, because an atomic run may have settled its task earlier in this transaction.

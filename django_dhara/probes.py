@@ -41,8 +41,7 @@ MAX_CHARACTERS = 300
 class ProbeCache:
     """Caches probe results for one second. Only one request runs a check at a time; the others wait for its result."""
 
-    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._results: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
 
@@ -55,11 +54,11 @@ class ProbeCache:
             return [CheckResult("probe", False, "a previous probe is still waiting for the database to respond")]
         try:
             checked_at, results = self._results.get(wanted, (float("-inf"), []))
-            if self._clock() - checked_at > CACHE_SECONDS:
+            if monotonic() - checked_at > CACHE_SECONDS:
                 results = look()
                 if len(self._results) >= MAX_CACHED_RESULTS:
                     self._results.clear()
-                self._results[wanted] = self._clock(), results
+                self._results[wanted] = monotonic(), results
             return results
         finally:
             self._lock.release()

@@ -129,10 +129,6 @@ class Session:
         """Limit every statement, including the current one, to 2 seconds. Called when the worker is stopping."""
         self.deadline_seconds = min(self.deadline_seconds, 2.0)
 
-    def is_overdue(self, since: float) -> bool:
-        """Return whether a statement that was sent at the monotonic time `since` has exceeded its deadline."""
-        return monotonic() - since > self.deadline_seconds
-
     @property
     def is_open(self) -> bool:
         return self._connection is not None
@@ -242,7 +238,7 @@ def _enforce_deadline(connection: _Connection, gen: Any) -> Any:
         events = next(gen)
         while True:
             ready = yield events
-            if session.is_overdue(started_at) and not _is_ready(connection, events):
+            if monotonic() - started_at > session.deadline_seconds and not _is_ready(connection, events):
                 raise _DeadlineExceeded(f"no response within {session.deadline_seconds:g} s")
             events = gen.send(ready)
     except StopIteration as end:

@@ -25,6 +25,10 @@ _ROTATING_HANDLERS = (RotatingFileHandler, TimedRotatingFileHandler)
 class _ConsoleHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """The handler that this module adds. It is a subclass so that `has_own_handler` can recognize it."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(_TerminalFormatter())
+
 
 class _TerminalFormatter(LineFormatter):
     """Formats each line as the time, the level and the message.
@@ -71,7 +75,7 @@ def _enable_loggers() -> None:
 def _log_to_terminal() -> None:
     """Send django_dhara's log records to the terminal. Log every run if DEBUG is on, and otherwise only failures."""
     is_debug = settings.configured and settings.DEBUG
-    logger, handler = logging.getLogger("django_dhara"), _new_handler()
+    logger, handler = logging.getLogger("django_dhara"), _ConsoleHandler()
     logger.addHandler(handler)
     if is_debug or not is_json():
         prints_dead_tasks = [
@@ -88,12 +92,6 @@ def _log_to_terminal() -> None:
             terminal_handler.setFormatter(_TerminalFormatter())
 
 
-def _new_handler() -> _ConsoleHandler:
-    handler = _ConsoleHandler()
-    handler.setFormatter(_TerminalFormatter())
-    return handler
-
-
 def _log_finished_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
     """Print a log record for each DEAD task. If DEBUG is on, also print one for each completed task.
 
@@ -106,7 +104,7 @@ def _log_finished_tasks(task_logger: logging.Logger, is_debug: bool) -> bool:
     parent_handlers = logging.getLogger("django").handlers if task_logger.name.startswith("django.") else []
     if task_logger.handlers or any(handler.formatter for handler in parent_handlers):
         return False
-    handler = _new_handler()
+    handler = _ConsoleHandler()
     handler.setLevel(logging.INFO if is_debug else logging.ERROR)
     handler.addFilter(lambda record: is_json() or record.funcName != "log_task_started")
     task_logger.addHandler(handler)

@@ -78,17 +78,17 @@ class Command(BaseCommand):
         if not is_sharded(alias):
             action(get_backend(alias))
             return
-        errors: dict[str, CommandError] = {}
+        failed = []
         for backend in get_backends(alias):
             self.stdout.write(f"Shard {backend.alias}:", self.style.MIGRATE_HEADING)
             try:
                 with database_errors.as_command_errors(backend.settings.database):
                     action(backend)
             except CommandError as error:
-                errors[backend.alias] = error
+                failed.append(backend.alias)
                 self.stderr.write(to_one_line(str(error)))
-        if errors:
-            raise CommandError(f"This failed for {', '.join(errors)}.")
+        if failed:
+            raise CommandError(f"This failed for {', '.join(failed)}.")
 
 
 @contextmanager
@@ -156,30 +156,20 @@ def add_switch(parser: CommandParser, flag: str, variable: str, help: str, defau
 
 def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None:
     """Add an option that overrides one of the backend's OPTIONS."""
-    default = conf.OPTIONS[option].default
-    add(
-        parser,
-        flag,
-        f"DHARA_{option.upper()}",
-        f"{help} Default: {option.upper()} in the backend's OPTIONS, or {default:g}.",
-        read=option_parser(option),
-        dest=option,
-        metavar="SECONDS" if option.endswith("seconds") else "N",
-    )
 
-
-def add_backend(parser: CommandParser) -> None:
-    add(parser, "--backend", "DHARA_BACKEND", "Alias in TASKS.", default="default", metavar="ALIAS")
-
-
-def option_parser(option: str) -> Callable[[str], Any]:
     def parse(raw: str) -> Any:
         try:
             return conf.parse(option, raw)
         except ValueError as error:
             raise argparse.ArgumentTypeError(f"{error}, not {raw!r}") from None
 
-    return parse
+    help += f" Default: {option.upper()} in the backend's OPTIONS, or {conf.OPTIONS[option].default:g}."
+    metavar = "SECONDS" if option.endswith("seconds") else "N"
+    add(parser, flag, f"DHARA_{option.upper()}", help, read=parse, dest=option, metavar=metavar)
+
+
+def add_backend(parser: CommandParser) -> None:
+    add(parser, "--backend", "DHARA_BACKEND", "Alias in TASKS.", default="default", metavar="ALIAS")
 
 
 def parse_count(raw: str) -> int:

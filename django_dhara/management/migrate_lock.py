@@ -19,7 +19,6 @@ from functools import partial
 from time import monotonic, sleep
 from typing import Any
 
-import psycopg
 from django.core.management.base import CommandError
 from django.db import Error, OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -66,19 +65,15 @@ def connect_directly(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None
     if dsn:
         _redirect_connection(connection, dsn)
     try:
-        _ensure_connection(connection)
+        try:
+            connection.ensure_connection()
+        except OperationalError as error:
+            raise CommandError(f"DATABASES[{connection.alias!r}] cannot be reached: {one_line(error)}") from error
         yield
     finally:
         if dsn:
             del connection.get_connection_params
             _close(connection)
-
-
-def _ensure_connection(connection: BaseDatabaseWrapper) -> None:
-    try:
-        connection.ensure_connection()
-    except OperationalError as error:
-        raise CommandError(f"DATABASES[{connection.alias!r}] cannot be reached: {one_line(error)}") from error
 
 
 def _redirect_connection(connection: Any, dsn: str) -> None:
@@ -102,14 +97,22 @@ class Lock:
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
 
-    def try_acquire(self) -> bool:
-        """Try to take the lock, and return whether that succeeded."""
-        [[acquired]] = self._query("SELECT pg_try_advisory_lock(%s)")
-        return bool(acquired)
-
-    def holder(self) -> str:
-        """Describe the session that holds the lock. Return an empty string if the lock is free."""
-        return "".join(f"session {pid}, {name!r}" for pid, name, _ in self._query(_LOCK_HOLDER_SQL))
+    def acquire(self, seconds: float, report: Callable[[str], None]) -> None:
+        """Take the lock, under an application_name from which waiting processes can tell who holds it."""
+        with self._connection.cursor() as cursor:
+            name = f"dhara migrate {socket.gethostname()}:{os.getpid()}"
+            cursor.execute("SELECT set_config('application_name', %s, false)", [name[:63]])
+        deadline, has_reported = monotonic() + seconds, False
+        while not self._query("SELECT pg_try_advisory_lock(%s)")[0][0]:
+            holder = "".join(f"session {pid}, {name!r}" for pid, name, _ in self._query(_LOCK_HOLDER_SQL))
+            message = f"Another dhara_migrate is running ({holder or 'which has just ended'})"
+            remaining_seconds = deadline - monotonic()
+            if remaining_seconds <= 0:
+                raise CommandError(f"{message}; waited {seconds:g} s for it.", returncode=LOCKED_EXIT_CODE)
+            if not has_reported:
+                report(f"{message}: waiting up to {seconds:g} s.")
+            has_reported = True
+            sleep(min(PAUSE_SECONDS, remaining_seconds))
 
     def is_held(self) -> bool:
         """Return whether this session still holds the lock. A migration may have closed the connection."""
@@ -151,41 +154,14 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, report: Call
     Raises:
         CommandError: the connection cannot hold a lock, or another process still has it.
     """
-    _require_private_session(connection.alias, connection.connection)
-    _name_session(connection)
-    lock = Lock(connection)
-    _wait_for_lock(lock, wait_seconds, report)
-    try:
-        yield lock
-    finally:
-        lock.release()
-
-
-def _require_private_session(alias: str, raw: psycopg.Connection[Any]) -> None:
+    alias, raw = connection.alias, connection.connection
     ownership = find_ownership(alias, raw, probe=partial(probe_sharing, alias, raw))
     if not ownership.is_private:
         message = CONTRADICTION if ownership is Ownership.CONTRADICTED else _POOLER_MESSAGE
         raise CommandError(message.format(alias=alias))
-
-
-def _name_session(connection: BaseDatabaseWrapper) -> None:
-    """Set application_name, so that waiting processes can show who holds the lock."""
-    with connection.cursor() as cursor:
-        name = f"dhara migrate {socket.gethostname()}:{os.getpid()}"
-        cursor.execute("SELECT set_config('application_name', %s, false)", [name[:63]])
-
-
-def _wait_for_lock(lock: Lock, seconds: float, print_message: Callable[[str], None]) -> None:
-    deadline, has_reported = monotonic() + seconds, False
-    while not lock.try_acquire():
-        holder = lock.holder() or "which has just ended"
-        remaining_seconds = deadline - monotonic()
-        if remaining_seconds <= 0:
-            raise CommandError(
-                f"Another dhara_migrate is running ({holder}); waited {seconds:g} s for it.",
-                returncode=LOCKED_EXIT_CODE,
-            )
-        if not has_reported:
-            print_message(f"Another dhara_migrate is running ({holder}): waiting up to {seconds:g} s.")
-        has_reported = True
-        sleep(min(PAUSE_SECONDS, remaining_seconds))
+    lock = Lock(connection)
+    lock.acquire(wait_seconds, report)
+    try:
+        yield lock
+    finally:
+        lock.release()

@@ -154,14 +154,12 @@ def _schedules_line(overview: Overview, schedule_overview: ScheduleOverview) -> 
 
 
 def _attention_lines(overview: Overview) -> list[Line]:
-    alerts = [Line(_("Skipped because loading took too long: %s") % ", ".join(overview.slow), "error")]
-    alerts = alerts if overview.slow else []
+    alerts = []
+    if overview.slow:
+        alerts.append(Line(_("Skipped because loading took too long: %s") % ", ".join(overview.slow), "error"))
     for item in overview.attention:
-        age_suffix = (
-            f" ({_format_age(overview, item.since)})"
-            if item.since and item.kind not in ("behind", "function_missing")
-            else ""
-        )
+        shows_age = item.since and item.kind not in ("behind", "function_missing")
+        age_suffix = f" ({_format_age(overview, item.since)})" if shows_age else ""
         kind = "error" if item.level == CRITICAL else ""
         alerts.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{age_suffix}", kind))
     return alerts or [Line(_("Nothing needs attention."))]

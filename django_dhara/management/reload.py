@@ -51,7 +51,7 @@ class Reloader(autoreload.StatReloader):
         was_signaled: returns whether the worker has received a stop signal, in which case it will not restart.
     """
 
-    def __init__(self, stop: Callable[[], None], was_signaled: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, stop: Callable[[], None], was_signaled: Callable[[], bool]) -> None:
         super().__init__()
         self.changed: Path | None = None
         self._stop, self._was_signaled = stop, was_signaled

@@ -72,8 +72,8 @@ def stop_with(supervisor: int) -> None:
 class _WorkerProcess:
     """One worker, across its restarts."""
 
-    def __init__(self, label: str, arguments: Sequence[str], backend: str = "") -> None:
-        self.label, self.backend, self._arguments = label, backend or label, arguments
+    def __init__(self, label: str, arguments: Sequence[str], backend: str) -> None:
+        self.label, self.backend, self._arguments = label, backend, arguments
         self.process: subprocess.Popen[bytes] | None = None
         #: What the current process has sent, or the last one if none is running.
         self.status: set[Status] = set()
@@ -190,7 +190,7 @@ class Supervisor:
         heartbeat: the file that is touched while no worker hangs or keeps failing.
         worker_heartbeats: the heartbeat file of each worker.
         drain_seconds: the longest drain of the workers.
-        backends: the backend of each worker. By default, that is its label.
+        backends: the backend of each worker.
         rounds: chooses the workers of a burst that run again after all have exited.
     """
 
@@ -201,13 +201,13 @@ class Supervisor:
         burst: bool,
         heartbeat: HeartbeatFile,
         worker_heartbeats: Mapping[str, str],
-        drain_seconds: float = 0.0,
-        backends: Mapping[str, str] | None = None,
+        drain_seconds: float,
+        backends: Mapping[str, str],
         rounds: burst_rounds.Rounds | None = None,
     ) -> None:
         self.exit_deadline = ExitDeadline(drain_seconds)
         self._all_workers = self._workers = [
-            _WorkerProcess(label, words, (backends or {}).get(label, "")) for label, words in arguments.items()
+            _WorkerProcess(label, words, backends[label]) for label, words in arguments.items()
         ]
         self._rounds = rounds
         self._is_burst, self._heartbeat, self._worker_heartbeats = burst, heartbeat, worker_heartbeats
@@ -224,18 +224,15 @@ class Supervisor:
                 self.exit_deadline.suspended(POLL_SECONDS),
                 log_queue.redirect_records(background.start, lambda: True),
             ):
-                self._supervise()
+                while self._workers:
+                    self._forward_signals()
+                    self._workers = [worker for worker in self._workers if self._attend(worker)] or self._plan_round()
+                    self._beat()
+                    self._give_up_if_all_are_down()
+                    time.sleep(POLL_SECONDS if self._workers else 0)
         finally:
             self._heartbeat.end()
         return self._exit_code
-
-    def _supervise(self) -> None:
-        while self._workers:
-            self._forward_signals()
-            self._workers = [worker for worker in self._workers if self._attend(worker)] or self._plan_round()
-            self._beat()
-            self._give_up_if_all_are_down()
-            time.sleep(POLL_SECONDS if self._workers else 0)
 
     def _beat(self) -> None:
         """The file stays fresh if only a database is at fault, because a restart would stop the other workers too."""

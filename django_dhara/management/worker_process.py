@@ -15,7 +15,6 @@ from django_dhara.management.supervisor import INTERRUPT, SupervisedWorker
 from django_dhara.run.host import forks, hangup, output
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_events import Event
 from django_dhara.worker import Worker
 
 
@@ -41,7 +40,7 @@ class WorkerProcess:
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
         if self._reloads:
             self._reloader = reload.Reloader(worker.stop, lambda: worker.was_signaled)
-        self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=self._name)
+        console.report(log_lines.WORKER_STARTED, self._stdout, introduction=_describe_worker(worker), worker=self._name)
         if worker.options.processes and not options["supervisor"]:
             console.warn_of_rotation()
         if options["metrics_port"] is not None:
@@ -49,7 +48,7 @@ class WorkerProcess:
         code = self._run()
         if self._reloader is not None and self._reloads:
             _restart_if_changed(self._reloader, worker, code)
-        self._report(log_lines.WORKER_STOPPED, worker=self._name, exit_code=code)
+        console.report(log_lines.WORKER_STOPPED, self._stdout, worker=self._name, exit_code=code)
         if self._owns_process:
             end_process(code)
         return code
@@ -78,9 +77,6 @@ class WorkerProcess:
         hangup.pass_on(self._worker.children)
         self._worker.stop()
 
-    def _report(self, event: Event, **fields: Any) -> None:
-        console.report(event, self._stdout, **fields)
-
     def _serve_metrics(self, host: str, port: int) -> None:
         try:
             from django_dhara.metrics.server import Server
@@ -91,7 +87,7 @@ class WorkerProcess:
         except OSError as error:
             raise CommandError(f"--metrics-port: cannot listen on {host} port {port}: {error.strerror}.") from None
         server.start()
-        self._report(log_lines.METRICS_SERVED, worker=self._name, host=host, port=server.server_port)
+        console.report(log_lines.METRICS_SERVED, self._stdout, worker=self._name, host=host, port=server.server_port)
 
     def _run(self) -> int:
         """Run the worker. If the control loop raises an exception, log it and return 1."""

@@ -111,26 +111,16 @@ def _clear_frame(frame: FrameType) -> None:
 
 
 def settled_run_signals(
-    run: Run,
-    outcome: Outcome,
-    state: State,
-    raised: HeldException | None = None,
-    *,
-    forget: bool = True,
-    floods: Floods | None = None,
+    run: Run, outcome: Outcome, state: State, raised: HeldException | None = None, floods: Floods | None = None
 ) -> list[Call]:
     """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
 
     Args:
         raised: the run's exception, if it is held separately from the run.
-        forget: whether the last of the returned calls drops `raised`.
         floods: the worker's floods. Without them, every failure is reported.
     """
-    calls: list[Call] = [
-        partial(_call_with_log_fields, call, run, outcome, state)
-        for call in _build_signal_calls(run, outcome, state, raised or run, floods)
-    ]
-    return [*calls, raised.forget] if raised and forget else calls
+    calls = _build_signal_calls(run, outcome, state, raised or run, floods)
+    return [partial(_call_with_log_fields, call, run, outcome, state) for call in calls]
 
 
 def _build_signal_calls(
@@ -139,28 +129,22 @@ def _build_signal_calls(
     if state is State.COMPLETED:  # by far the most common case
         if not has_active_receivers(task_finished, logging.INFO):
             return []
-        return [lambda: _send_finished_signals(run, outcome, state, source)]
+        return [partial(_send_finished_signals, run, outcome, state, source)]
     calls: list[Call] = []
-    match outcome:
-        # Do not send a failure signal if the task was canceled.
-        case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and has_active_receivers(
-            signals.attempt_failed, logging.INFO
-        ):
-            send = partial(_send_failure_signals, run, outcome, state, source)
-            calls.append(partial(_count_and_call, floods, log_lines.RUNS_FAILED, send))
-        case _:
-            pass
+    if (
+        isinstance(outcome, Failed | TimedOut | Discarded)
+        and state is not State.CANCELED
+        and has_active_receivers(signals.attempt_failed, logging.INFO)
+    ):
+        send = partial(_send_failure_signals, run, outcome, state, source)
+        calls.append(partial(_count_and_call, floods, log_lines.RUNS_FAILED, send))
     if state is State.DEAD and (
         has_active_receivers(task_finished, logging.ERROR) or calls_user_code(signals.task_dead)
     ):
         send = partial(_send_finished_signals, run, outcome, state, source)
         calls.append(partial(_count_and_call, floods, log_lines.TASKS_DEAD, send))
     elif state is State.CANCELED and has_active_receivers(signals.task_canceled, logging.INFO):
-        calls.append(
-            lambda: send_signal(
-                signals.task_canceled, run.backend, task_result=_build_final_result(run, outcome, state)
-            )
-        )
+        calls.append(partial(_send_finished_signals, run, outcome, state, source))
     return calls
 
 
@@ -223,6 +207,8 @@ def _send_finished_signals(run: Run, outcome: Outcome, state: State, source: Run
     task_result = _build_final_result(run, outcome, state)
     if state is State.COMPLETED:
         send_signal(task_finished, run.backend, task_result=task_result)
+    elif state is State.CANCELED:
+        send_signal(signals.task_canceled, run.backend, task_result=task_result)
     else:
         # The order matters. `task_dead` must pass the exception to an error tracker before Django's `task_finished`
         # receiver logs it, so that the tracker reports the exception only once.
@@ -270,9 +256,8 @@ class FailureReport:
 
     def _announce(self, log: Callable[..., None], breaker: str) -> None:
         """As for a dead task, the log comes last. Sentry would drop an exception that it has seen in a log record."""
-        signals.current_log_fields.set(
-            {**signals.current_log_fields.get(), "_breaker": breaker}
-        )  # the caller resets it
+        fields = signals.current_log_fields.get()
+        signals.current_log_fields.set({**fields, "_breaker": breaker})  # the caller resets the variable
         result = _build_final_result(self.run, self.outcome, self._state)
         error, delay = self.outcome.error, getattr(self.outcome, "delay", None)
         if self._state in QUEUED:

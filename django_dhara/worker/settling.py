@@ -310,9 +310,7 @@ class Settler:
         raised = self._runs.pop_exception(run)
         self.breakers.add(run, ending.outcome, state, raised)
         self._runs.run_on_signal_thread(
-            *announcements.settled_run_signals(
-                run, ending.outcome, state, raised, forget=False, floods=self._runs.floods
-            ),
+            *announcements.settled_run_signals(run, ending.outcome, state, raised, self._runs.floods),
             *self.failures.add(run, ending.outcome, state, raised),
         )
 

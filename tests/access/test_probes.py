@@ -199,7 +199,7 @@ def test_readyz_checks_workers_only_on_request(db):
         assert ready(query).status_code == 503, query
 
 
-def test_the_answer_is_cached_for_a_second(db, django_assert_num_queries):
+def test_the_answer_is_cached_for_a_second(db, monkeypatch):
     class Clock:
         now = 100.0
 
@@ -207,7 +207,8 @@ def test_the_answer_is_cached_for_a_second(db, django_assert_num_queries):
             return self.now
 
     clock = Clock()
-    recent, asked = probes.ProbeCache(clock), []
+    monkeypatch.setattr(probes, "monotonic", clock)
+    recent, asked = probes.ProbeCache(), []
     for step, looks in ((0.0, 1), (0.9, 1), (0.2, 2)):
         clock.now += step
         recent.get(None, lambda: asked.append(1) or [])

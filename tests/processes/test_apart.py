@@ -3,7 +3,9 @@
 import pytest
 
 from django_dhara import cancel
+from django_dhara.conf import Options
 from django_dhara.run.processes import process_executor
+from django_dhara.run.processes.child_starter import ChildStarter
 from tests.support.children import lives, where
 from tests.support.commands import ask
 from tests.support.polling import NEVER, until
@@ -36,7 +38,9 @@ def test_a_suspect_shows_its_stack_and_is_killed_at_its_timeout(crew, database, 
 @pytest.mark.parametrize("reason", ["idle", "closed"])
 def test_extra_children_exit(transactional_db, monkeypatch, reason):
     failures = []
-    pool = process_executor.ProcessExecutor(0, print, None, wake=lambda: None, fail=failures.append)
+    pool = process_executor.ProcessExecutor(
+        0, print, pytest.fail, wake=lambda: None, fail=failures.append, starter=ChildStarter(Options())
+    )
     assert pool.start_extra_children(2)
     until(lambda: len(pool.children) == 2)
     assert (pool.is_ready, pool.slots) == (False, 0)

@@ -106,7 +106,7 @@ def test_a_reload_restarts_in_the_original_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "execv", lambda *command: places.append(Path.cwd()))
     monkeypatch.setattr(sys, "argv", [str(PROJECT / "manage.py")])
     places, start = [], Path.cwd()
-    reloader = Reloader(lambda: None)
+    reloader = Reloader(lambda: None, lambda: False)
     monkeypatch.chdir(tmp_path)
     reloader.restart()
     assert places == [start]

@@ -45,8 +45,8 @@ def child(process, monkeypatch):
     monkeypatch.setattr(child_process, "Lifeline", Mock())
     monkeypatch.setattr(child_process, "TICK_SECONDS", 0)
     monkeypatch.setattr(child_process, "BATCH_SECONDS", 0)
-    monkeypatch.setattr(child_process.ChildProcess, "_kill", Mock())
-    with closing(child_process.ChildProcess(None)) as child, process.connection:
+    monkeypatch.setattr(child_process.ChildProcess, "kill_all", Mock())
+    with closing(child_process.ChildProcess(None, Mock())) as child, process.connection:
         yield child
 
 

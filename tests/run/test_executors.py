@@ -10,6 +10,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test.utils import override_script_prefix
 from django.urls import get_script_prefix
 
+from django_dhara.conf import Options
+from django_dhara.run.processes.child_starter import ChildStarter
 from django_dhara.run.processes.process_executor import EXPECTED_BATCH_SECONDS, MAX_BATCH_RUNS, ProcessExecutor
 from django_dhara.run.stops import Stop
 from django_dhara.run.threads import async_executor
@@ -24,7 +26,7 @@ from tests.support.runs import a_run
 def processes(monkeypatch):
     """An executor for two children, which starts neither threads nor processes."""
     monkeypatch.setattr(ProcessExecutor, "_start_thread", Mock())
-    return ProcessExecutor(2, Mock(), None, wake=Mock(), fail=pytest.fail)
+    return ProcessExecutor(2, Mock(), pytest.fail, wake=Mock(), fail=pytest.fail, starter=ChildStarter(Options()))
 
 
 def batch_size_after(processes, durations):
@@ -133,10 +135,10 @@ def test_an_extra_child_that_becomes_ready_after_the_pool_was_closed_exits(proce
 
 def test_without_a_settings_module_there_are_no_children(monkeypatch):
     monkeypatch.setattr("django_dhara.run.processes.child_starter.settings", Mock(SETTINGS_MODULE=None))
-    processes = ProcessExecutor(0, Mock(), None, wake=Mock(), fail=pytest.fail)
+    processes = ProcessExecutor(0, Mock(), pytest.fail, wake=Mock(), fail=pytest.fail, starter=ChildStarter(Options()))
     assert not processes.submit_suspect(a_run())
     with pytest.raises(ImproperlyConfigured, match="DJANGO_SETTINGS_MODULE"):
-        ProcessExecutor(1, Mock(), None, wake=Mock(), fail=pytest.fail)
+        ProcessExecutor(1, Mock(), pytest.fail, wake=Mock(), fail=pytest.fail, starter=ChildStarter(Options()))
 
 
 def test_a_batch_that_cannot_start_during_a_drain_is_handed_back(processes):

@@ -71,33 +71,30 @@ class Command(flags.Command):
         _check_option_conflicts(options)
         try:
             with connect_directly(connection, options["dsn"]):
-                self._dispatch(connection, options)
+                if options["check"]:
+                    self._check(connection, options)
+                elif options["plan"]:
+                    self._refuse_problems(connection, History(connection), options)
+                    _migrate(options)
+                else:
+                    with hold_lock(connection, options["wait"], self._print) as lock:
+                        self._run(connection, lock, options)
         except _MIGRATION_ERRORS as error:
             raise CommandError(" ".join(str(error).split())) from error
-
-    def _dispatch(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
-        if options["check"]:
-            self._check(connection, options)
-        elif options["plan"]:
-            history = History(connection)
-            _raise_if_problems(self._find_problems(connection, history, options), _advice(history, options))
-            _migrate(options)
-        else:
-            with hold_lock(connection, options["wait"], self._print) as lock:
-                self._run(connection, lock, options)
 
     def _check(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         history = History(connection)
         problems = self._find_problems(connection, history, options)
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
         pending_migrations = [] if history.missing else unapplied_migrations(connection, options["app_label"])
-        _raise_if_problems([f"{name} is not applied" for name in pending_migrations] + problems)
+        if problems := [f"{name} is not applied" for name in pending_migrations] + problems:
+            raise CommandError(f"{'; '.join(problems)}.")
         self.stdout.write("All migrations are applied and unchanged.")
 
     def _run(self, connection: BaseDatabaseWrapper, lock: Lock, options: dict[str, Any]) -> None:
         history = History(connection)
         self._check_accepted(history, options["accept"])
-        _raise_if_problems(self._find_problems(connection, history, options), _advice(history, options))
+        self._refuse_problems(connection, history, options)
         history.save_digests(options["accept"])
         try:
             _migrate(options, lock)
@@ -113,6 +110,16 @@ class Command(flags.Command):
                 history.save_digests(options["accept"])
         if not history.has_table:
             self.stderr.write(_NO_TABLE_WARNING.format(alias=connection.alias))
+
+    def _refuse_problems(self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]) -> None:
+        if not (problems := self._find_problems(connection, history, options)):
+            return
+        if more := problems[MAX_NAMED:]:
+            problems = [*problems[:MAX_NAMED], f"and {len(more)} more"]
+        advice = "Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
+        if history.newer and not options["allow_newer"]:
+            advice += " If you are running older code, such as after a rollback, pass --allow-newer instead."
+        raise CommandError(f"{'; '.join(problems)}. {advice}")
 
     def _find_problems(self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]) -> list[str]:
         """Describe the migrations that differ from their files, unless --accept or --allow-newer permits that."""
@@ -194,11 +201,9 @@ def _get_connection(alias: str) -> BaseDatabaseWrapper:
 
 
 def _check_option_conflicts(options: dict[str, Any]) -> None:
-    if options["check"]:
-        # Fail rather than silently ignore the other options. The user may not have meant to use --check, because it can
-        # be set by an environment variable intended for a health probe.
-        conflicts = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if options[name]]
-        for name in conflicts:
+    """Do not ignore the other options, because --check may come from a variable that is meant for a health probe."""
+    for name in ("accept", "plan", "fake", "fake_initial", "migration_name"):
+        if options["check"] and options[name]:
             raise CommandError(f"--check is read-only and checks entire apps, so it cannot be combined with {name}.")
 
 
@@ -208,20 +213,6 @@ _NO_TABLE_WARNING = (
     "DATABASES[{alias!r}] has no table dhara_migration, so changes to migration files will not be detected. The "
     "migrations of the app dhara create that table."
 )
-
-
-def _advice(history: History, options: dict[str, Any]) -> str:
-    advice = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
-    if history.newer and not options["allow_newer"]:
-        advice += " If you are running older code, such as after a rollback, pass --allow-newer instead."
-    return advice
-
-
-def _raise_if_problems(problems: list[str], advice: str = "") -> None:
-    if problems:
-        if advice and (more := problems[MAX_NAMED:]):
-            problems = [*problems[:MAX_NAMED], f"and {len(more)} more"]
-        raise CommandError(f"{'; '.join(problems)}.{advice}")
 
 
 def _parse_database_alias(raw: str) -> str:

@@ -22,7 +22,6 @@ class Command(flags.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         subparsers = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
         create_parser = subparsers.add_parser("create", help="Create a token and print it.")
-        flags.use_one_line_errors(create_parser)
         create_parser.add_argument("name", type=flags.parse_name, help="The token's owner or purpose.")
         create_parser.add_argument(
             "--scopes",
@@ -43,11 +42,11 @@ class Command(flags.Command):
         create_parser.add_argument(
             "--days", type=_parse_days, metavar="DAYS", help="Days until the token expires. Default: never."
         )
-        list_parser = subparsers.add_parser("list", help="List all tokens, without their secrets.")
-        flags.use_one_line_errors(list_parser)
+        subparsers.add_parser("list", help="List all tokens, without their secrets.")
         revoke_parser = subparsers.add_parser("revoke", help="Revoke a token immediately.")
-        flags.use_one_line_errors(revoke_parser)
         revoke_parser.add_argument("id", type=flags.parse_count, help="The token's id, as shown by `list`.")
+        for subparser in subparsers.choices.values():
+            flags.use_one_line_errors(subparser)
 
     def handle(self, *args: Any, verb: str, **options: Any) -> None:
         {"create": self._create, "list": self._list, "revoke": self._revoke}[verb](options)
@@ -73,15 +72,8 @@ class Command(flags.Command):
         for row in rows:
             queues = ",".join(row.queues) or "all queues"
             last_used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"
-            columns = [
-                str(row.pk),
-                f"{row.hint}...",
-                _token_status(row),
-                ",".join(row.scopes),
-                queues,
-                f"used {last_used}",
-            ]
-            self.stdout.write("  ".join([*columns, plain(row.name)]))
+            columns = [str(row.pk), f"{row.hint}...", _token_status(row), ",".join(row.scopes), queues]
+            self.stdout.write("  ".join([*columns, f"used {last_used}", plain(row.name)]))
 
     def _revoke(self, options: dict[str, Any]) -> None:
         if not tokens.revoke(options["id"]):

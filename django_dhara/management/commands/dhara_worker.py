@@ -133,9 +133,9 @@ class Command(flags.Command):
 
     def _serve(self, planned: PlannedWorker) -> int:
         """Run one worker in this process, and return its exit code."""
-        worker = self._build_worker(options := _name_worker(planned))
+        worker = self._build_worker({**planned.options, "name": _name_worker(planned)})
         process = WorkerProcess(worker, self.stdout, owns_process=self._owns_process, reloads=self._reloads)
-        return process.serve(options)
+        return process.serve(planned.options)
 
     def _build_worker(self, options: dict[str, Any]) -> Worker:
         backend = flags.get_backend(options["backend"])
@@ -149,7 +149,7 @@ class Command(flags.Command):
                 backend,
                 backend_options,
                 selection,
-                name=options["name"] or _default_name(options),
+                name=options["name"],
                 burst=options["burst"],
                 max_tasks=options["max_tasks"],
                 starter=self._build_starter(backend_options),
@@ -211,14 +211,9 @@ def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbea
     return senders
 
 
-def _name_worker(worker: PlannedWorker) -> dict[str, Any]:
-    """Return the worker's options. With `--capacity`, its name ends with its label, even if `--name` is given."""
-    if worker.options["group"] is None:
-        return worker.options
-    name = worker.options["name"] or f"{socket.gethostname()}:{os.getpid()}"
-    return {**worker.options, "name": f"{name}/{worker.label}"}
-
-
-def _default_name(options: dict[str, Any]) -> str:
-    """Return a name with the backend for a supervised worker, because such workers share a log."""
-    return f"{socket.gethostname()}:{os.getpid()}/{options['backend']}" if options["supervisor"] else ""
+def _name_worker(worker: PlannedWorker) -> str:
+    """A name ends with the label under `--capacity`. So does the default name of workers that share a log."""
+    name: str = worker.options["name"] or ""
+    has_label = worker.options["group"] is not None or (worker.options["supervisor"] and not name)
+    default = f"{socket.gethostname()}:{os.getpid()}"
+    return f"{name or default}/{worker.label}" if has_label else name

@@ -22,8 +22,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from django.core.cache import caches
 from django.db import connections
@@ -43,6 +44,10 @@ from django_dhara.tasks import hooks
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.optimizations import expect, is_usable
 
+T = TypeVar("T")
+
+#: An idle thread or child process closes its connections, even persistent ones, after this many seconds.
+IDLE_SECONDS = 60.0
 #: A change that must not reach another run, and that only a new session undoes for certain.
 _CHANGED = Condition.ALTERED | Condition.SETTINGS_CHANGED
 #: The next query would probably fail.
@@ -390,6 +395,15 @@ def close_all() -> None:
             _force_close(connection)
         except Exception:
             _discard(connection)
+
+
+def wait_for_work(queue: SimpleQueue[T]) -> T:
+    """Return the queue's next item. If the wait is long, close this thread's connections in the meantime."""
+    try:
+        return queue.get(timeout=IDLE_SECONDS)
+    except Empty:
+        close_all()
+        return queue.get()
 
 
 def _discard(connection: BaseDatabaseWrapper) -> None:

@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from multiprocessing.connection import Connection
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from time import monotonic, sleep
 from traceback import print_exc
 from typing import Any, NoReturn
@@ -52,8 +52,6 @@ from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
-#: An idle child process closes its database connections after this many seconds, just like an idle thread.
-IDLE_SECONDS = 60.0
 #: Once its connection is closed, an idle child has this long for the receivers of `child_stopping`, and then to exit.
 STOP_SECONDS, EXIT_GRACE_SECONDS = 10.0, 1.0
 #: If it has not exited by then, it has this much longer to flush its files.
@@ -173,7 +171,7 @@ class Child(ChildReporter):
         self._reset_signal_handlers()
         threading.Thread(target=self._listen, name="dhara-parent", daemon=True).start()
         self.send("ready", __version__, PROTOCOL)
-        while (arguments := self._next_batch()) is not None:
+        while (arguments := isolation.wait_for_work(self._commands)) is not None:
             self._run_batch(*arguments)
 
     def _run_batch(
@@ -236,13 +234,6 @@ class Child(ChildReporter):
             with suppress(locale.Error, OSError):
                 locale.setlocale(locale.LC_ALL, locale_name)
                 os.chdir(directory)
-
-    def _next_batch(self) -> tuple[Any, ...] | None:
-        try:
-            return self._commands.get(timeout=IDLE_SECONDS)
-        except Empty:
-            isolation.close_all()
-            return self._commands.get()
 
     def _run(self, run: Run) -> tuple[Any, ...]:
         has_lease, is_decoded = monotonic() <= run.lease_ends, run.task is not None

@@ -36,7 +36,6 @@ from django_dhara.lifecycle import Claim
 from django_dhara.run import announcements, execution
 from django_dhara.run.host import stacks
 from django_dhara.run.host.lifeline import Lifeline
-from django_dhara.run.processes import interpreters
 from django_dhara.run.processes.child_gate import PROTOCOL, Gate
 from django_dhara.run.processes.sent_run import SentRun, refuse_late_message
 from django_dhara.run.state import Run
@@ -87,7 +86,7 @@ class ChildProcess:
         folder: the child's working directory, or None to inherit it from this process.
     """
 
-    def __init__(self, folder: str | None, launch: Launch = interpreters.spawn) -> None:
+    def __init__(self, folder: str | None, launch: Launch) -> None:
         self._gate = Gate()
         try:
             self._process, self._connection = _spawn(folder, self._gate.child_end, launch)
@@ -174,7 +173,7 @@ class ChildProcess:
                 *report, has_next = self._wait_for_end(put_back)
                 outcome = read_report(run, *report)
                 if run.stop_reasons and self._must_end_with(outcome):
-                    self._kill()
+                    self.kill_all()
                     self.is_usable = False
                 put_back(self._advance(has_next=has_next))
                 yield run, outcome
@@ -357,10 +356,6 @@ class ChildProcess:
             raise EOFError
         return None
 
-    def kill_all(self) -> None:
-        """Kill the child and its subprocesses, whatever it is running. Safe to call from any thread."""
-        self._kill()
-
     def kill(self, run: Run) -> None:
         """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread.
 
@@ -370,13 +365,13 @@ class ChildProcess:
             if run in self._runs:
                 self._unstarted = self._take_back()
                 if self._runs[-1] is run:
-                    self._kill()
+                    self.kill_all()
 
     def close(self) -> None:
         """Close the connection, which makes an idle child exit. A busy child is killed."""
         with self._lock:
             if self._runs:
-                self._kill()
+                self.kill_all()
             if not self._is_closed:
                 self._is_closed = True
                 self._connection.close()
@@ -394,14 +389,14 @@ class ChildProcess:
         except subprocess.TimeoutExpired:
             is_orderly = False
         if not is_orderly:
-            self._kill()
+            self.kill_all()
         lifeline, self._lifeline = self._lifeline, None
         if lifeline:
             lifeline.release()
         return self._process.wait(None)
 
-    def _kill(self) -> None:
-        """Kill the child's process group.
+    def kill_all(self) -> None:
+        """Kill the child's process group, whatever it is running. Safe to call from any thread.
 
         The child has its own session, so the group contains every process that its functions have started, except for
         daemons that have left the group.

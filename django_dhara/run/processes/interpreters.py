@@ -55,9 +55,7 @@ def find_script() -> str:
     return str(path.resolve()) if path.is_file() else ""
 
 
-def spawn(
-    folder: str | None, descriptors: Sequence[int], role: Role = "child", script: str = ""
-) -> subprocess.Popen[bytes]:
+def spawn(folder: str | None, descriptors: Sequence[int], role: Role, script: str) -> subprocess.Popen[bytes]:
     """Start an interpreter that inherits the descriptors.
 
     Args:

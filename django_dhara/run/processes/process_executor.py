@@ -91,15 +91,15 @@ class ProcessExecutor(PlainExecutor):
         self,
         size: int,
         done: DoneCallback,
-        pass_on: DoneCallback | None,
+        pass_on: DoneCallback,
         *,
         wake: Callable[[], None],
         fail: FailCallback,
         max_tasks: int = 0,
         is_too_large: Callable[[int], bool] | None = None,
-        starter: ChildStarter | None = None,
+        starter: ChildStarter,
     ) -> None:
-        self.starter = starter or ChildStarter()
+        self.starter = starter
         if size and not self.starter.can_start:
             raise ImproperlyConfigured(_NO_SETTINGS)
         super().__init__(size, done, pass_on, fail)

@@ -123,10 +123,6 @@ class AsyncExecutor(Executor):
         self._is_waking = False  # reset before checking for runs, so that the next `submit()` wakes the loop
         self._start_waiting_runs()
 
-    def time_out(self, run: Run) -> bool:
-        """Return False, because a coroutine may not stop immediately."""
-        return False
-
     def raise_canceled(self, run: Run) -> None:
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._cancel, run)

@@ -13,7 +13,7 @@ from asyncio import CancelledError
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from time import monotonic, sleep
 from types import TracebackType
 
@@ -28,8 +28,6 @@ from django_dhara.run.stops import Place
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
 
-#: An idle thread closes its connections, even persistent ones, after this many seconds.
-IDLE_SECONDS = 60.0
 #: When functions are very short, only `BRIEF_THREADS` threads are used to run them. Another thread is woken if no run
 #: has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
@@ -73,7 +71,7 @@ class Executor:
 
     def time_out(self, run: Run) -> bool:
         """Make room for another run, because this one has timed out. Return whether its function is certain to stop."""
-        raise NotImplementedError
+        return False
 
     def raise_canceled(self, run: Run) -> None:
         """Raise CancelledError in the function. A child process does that itself, when it is sent the run's reasons."""
@@ -105,11 +103,11 @@ class Executor:
     def get_traceback(self, run: Run) -> TracebackType | None:
         """Return a traceback that shows where the run's function currently is, or None if it is not running."""
         traceback = stacks.as_traceback(self._stack(run))
-        return None if _has_outcome(run) else traceback
+        return traceback if run.outcome is None else None  # otherwise, the thread may have moved on to another run
 
     def _describe_stack(self, run: Run, place: Place) -> dict[str, str]:
         stack = stacks.format_frames(self._stack(run))
-        return stacks.ENDED if _has_outcome(run) or not stack else {"where": str(place), "stack": stack}
+        return {"where": str(place), "stack": stack} if stack and run.outcome is None else stacks.ENDED
 
     def _stack(self, run: Run) -> stacks.Frames:
         return stacks.thread_frames(run.thread)
@@ -121,22 +119,17 @@ class Executor:
             return None
 
 
-def _has_outcome(run: Run) -> bool:
-    """Whether the run has ended. If so, a stack that was just read from its thread may belong to another run."""
-    return run.outcome is not None
-
-
 class PlainExecutor(Executor):
     """Runs synchronous functions, a fixed number at a time.
 
     Args:
         size: the number of functions that run at the same time.
         done: called with each finished run, on the thread that executed it.
-        pass_on: called with a run whose function turns out to be `async def`. If None, this executor runs those too.
+        pass_on: called with a run whose function turns out to be `async def`.
         fail: called when one of the executor's threads has crashed.
     """
 
-    def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback | None, fail: FailCallback) -> None:
+    def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback, fail: FailCallback) -> None:
         super().__init__()
         self.size = size
         self._done, self._pass_on, self._fail = done, pass_on, fail
@@ -156,11 +149,6 @@ class PlainExecutor(Executor):
     def slots(self) -> int:
         """How many functions can run at once at the moment."""
         return self.size
-
-    @property
-    def children(self) -> list[int]:
-        """The ids of the executor's child processes, if there are any."""
-        return []
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
@@ -202,16 +190,14 @@ class PlainExecutor(Executor):
         run.picked = now = monotonic()
         run.thread = threading.get_ident()
         run.outcome = execution.run_task(run, call) if should_start(run, now) else HandedBack()
-        if run.outcome is None and self._pass_on is not None:
+        if run.outcome is None:
             self._pass_on(run)
         else:
             self._done(run)
 
     def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
         """Start the function, or return None if it has to run on the event loop."""
-        if run.is_async and self._pass_on is not None:
-            return None
-        return start_function(call, run)
+        return None if run.is_async else start_function(call, run)
 
 
 class ThreadExecutor(PlainExecutor):
@@ -252,7 +238,7 @@ class ThreadExecutor(PlainExecutor):
 
     def _serve(self) -> None:
         keep_running, context = True, isolation.make_thread_context(self._context)
-        while keep_running and self._wait_for_wakeup():
+        while keep_running and isolation.wait_for_work(self._wakeups):
             self._is_waking = False  # reset before checking for a run, so the next `submit()` wakes a thread
             if self._must_rest():
                 isolation.close_all()
@@ -291,13 +277,6 @@ class ThreadExecutor(PlainExecutor):
         ):
             last_count = self._started_count
             sleep(MAX_WAIT_SECONDS)
-
-    def _wait_for_wakeup(self) -> bool:
-        try:
-            return self._wakeups.get(timeout=IDLE_SECONDS)
-        except Empty:
-            isolation.close_all()
-            return self._wakeups.get()
 
 
 def _call_on_this_thread(run: Run) -> Outcome:

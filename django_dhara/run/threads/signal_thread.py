@@ -100,7 +100,7 @@ class SignalThread:
             self._heal()
         self._caller.is_dismissed = True
         if self._caller.busy_since < inf:
-            self._abandon(self._thread, self._caller)
+            self._abandon()
         self._drop_remaining_calls()
 
     def _next_to_wait_for(self, timeout: float) -> threading.Thread | None:
@@ -141,14 +141,14 @@ class SignalThread:
                 bypass.remove()
                 self.submit_record(bypass.log_count)
         if monotonic() > self._caller.busy_since + STUCK_SECONDS and self.is_alive:
-            self._abandon(self._thread, self._caller)
+            self._abandon()
             self._start(partial(_log_stuck_call, self._thread, self._caller))
 
-    def _abandon(self, thread: threading.Thread, caller: _Caller) -> None:
-        caller.is_dismissed = True
-        if handler := stuck_handlers.handler_of(thread):
-            caller.bypass = stuck_handlers.Bypass(handler)
-        self._stuck[thread] = caller
+    def _abandon(self) -> None:
+        self._caller.is_dismissed = True
+        if handler := stuck_handlers.handler_of(self._thread):
+            self._caller.bypass = stuck_handlers.Bypass(handler)
+        self._stuck[self._thread] = self._caller
 
     def _start(self, first_call: Call | None = None) -> None:
         self._caller = _Caller()
