@@ -167,7 +167,7 @@ class Tracker:
         return incident.ended_at is not None and (self._now - incident.ended_at).total_seconds() >= self._clear
 
     def _select_due(self, incidents: list[Incident], seconds: float) -> list[Incident]:
-        """Return those that began or ended at least `seconds` ago, or none if it is worth waiting for the others."""
+        """Return the incidents that began or ended at least `seconds` ago, or none if it is worth waiting for more."""
         ages = [(self._now - (each.ended_at or each.began_at)).total_seconds() for each in incidents]
         seconds_left = seconds + MAX_WAIT_FACTOR * self._after - max(ages, default=0)
         if any(age < seconds < age + seconds_left for age in ages):

@@ -86,12 +86,12 @@ TYPES = (
     FindingType(
         "dhara.D081", Severity.ERROR, "Tasks are waiting in a queue that no worker serves",
         "They will not run until a worker serves the queue. Draining workers do not count, as they accept no tasks.",
-        _START_WORKER + " --queues {queues}", kinds=("unserved",),
+        _START_WORKER + " --queues {quoted_queues}", kinds=("unserved",),
     ),
     FindingType(
         "dhara.D082", Severity.WARNING, "Tasks are waiting in a paused queue",
         "They will not run until the queue is resumed. A pause survives restarts and deployments.",
-        "manage.py dhara_resume --backend {backend} {queues}", kinds=("paused",),
+        "manage.py dhara_resume --backend {backend} {quoted_queues}", kinds=("paused",),
     ),
     FindingType(
         "dhara.D083", Severity.ERROR, "Ready tasks have been waiting for a long time",
@@ -168,7 +168,7 @@ TYPES = (
     FindingType(
         "dhara.D100", Severity.ERROR, "Held tasks are waiting in a queue that no worker serves",
         "They will never start, even if their limits allow it.",
-        _START_WORKER + " --queues {queues}", kinds=("held_unserved",),
+        _START_WORKER + " --queues {quoted_queues}", kinds=("held_unserved",),
     ),
     FindingType(
         "dhara.D101", Severity.WARNING, "Tasks are waiting under a limit that no live worker declares",
@@ -222,8 +222,7 @@ def _reportable(items: Iterator[AttentionItem], facts: Facts) -> Iterator[Attent
         if facts.workers is None and item.kind in _BLAMES_WORKERS:
             continue
         if item.kind == "no_workers" and any(worker.lives for worker in facts.workers or ()):
-            sentence = f"All workers are draining. Ready tasks: {item.number:,}."
-            yield replace(item, kind="unserved", sentence=sentence)
+            yield replace(item, kind="unserved", sentence="Tasks are ready, but all workers are draining.")
         elif item.cause != "closed":  # the overview lists a breaker for a while after it has closed
             yield item
 
@@ -232,7 +231,8 @@ def _details(item: AttentionItem, facts: Facts, backend: str) -> dict[str, Any]:
     details = {"backend": backend, "queue": item.queue, "function": item.function, "number": item.number}
     if item.kind in (*_UNSERVED, "paused", "held_unserved"):
         ready = (each.queue for each in facts.waiting or () if each.with_suspects().ready and not each.paused_at)
-        details["queues"] = shlex.quote(item.queue or ",".join(ready))
+        queues = item.queue or ",".join(ready)
+        details |= {"queues": queues, "quoted_queues": shlex.quote(queues)}
     elif item.kind in ("pause_forgotten", "failing", "keeps_failing"):
         is_limit = item.kind == "pause_forgotten" and item.subject
         details["subject"] = shlex.join(["--limit", item.subject] if is_limit else ["--function", item.function])

@@ -116,7 +116,7 @@ def test_says_so_if_all_workers_are_draining(patient, frozen_patient, worker, wa
     waits()
     worker()
     patient.does("UPDATE dhara_worker SET draining_at = now()")
-    assert patient.has("dhara.D081").what == "All workers are draining. Ready tasks: 1. The oldest has waited 1 h."
+    assert patient.has("dhara.D081").what == "Tasks are ready, but all workers are draining. The oldest has waited 1 h."
 
 
 def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, frozen_patient, worker):

@@ -52,6 +52,8 @@ def test_held_tasks_are_reported_with_their_first_blocking_cause():
     assert list(told()) == ["line_behind"]
     pause("default")
     assert told() == {"paused": "Queue default is paused, and tasks with limits are held."}
+    Task.objects.update(run_at=ago(-60))
+    assert told() == {"paused": "Queue default is paused. None of its tasks is due."}
 
 
 @pytest.mark.parametrize(("what", "name"), [(API, "api"), (call, call.module_path)])

@@ -201,7 +201,7 @@ def _get_connection(alias: str) -> BaseDatabaseWrapper:
 
 
 def _check_option_conflicts(options: dict[str, Any]) -> None:
-    """Do not ignore the other options, because --check may come from a variable that is meant for a health probe."""
+    """Refuse options that conflict with --check, which may come from a variable that is meant for a health probe."""
     for name in ("accept", "plan", "fake", "fake_initial", "migration_name"):
         if options["check"] and options[name]:
             raise CommandError(f"--check is read-only and checks entire apps, so it cannot be combined with {name}.")

@@ -212,7 +212,7 @@ def _build_senders(worker: Worker, *, is_burst: bool) -> list[Alerter | Heartbea
 
 
 def _name_worker(worker: PlannedWorker) -> str:
-    """A name ends with the label under `--capacity`. So does the default name of workers that share a log."""
+    """Return the worker's name. Its label is appended with `--capacity`, and to a supervised worker's default name."""
     name: str = worker.options["name"] or ""
     has_label = worker.options["group"] is not None or (worker.options["supervisor"] and not name)
     default = f"{socket.gethostname()}:{os.getpid()}"
