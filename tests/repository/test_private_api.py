@@ -616,9 +616,7 @@ def test_migrations_can_be_listed_and_planned(db):
 # ------------------------------------------------------------------------------------------ Django's tasks and mail
 
 
-@relies_on(
-    "Django or django-tasks", "_return_value", "contrib/celery/_lookup.py results.py steps/values.py tasks/results.py"
-)
+@relies_on("Django or django-tasks", "_return_value", "contrib/celery/_lookup.py results.py steps/values.py")
 def test_a_task_result_keeps_its_value_in_a_field():
     """The constructor of a result takes no return value, and the stored value is decoded only when it is read."""
     from django_dhara.compat import TaskResult, TaskResultStatus
