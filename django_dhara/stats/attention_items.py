@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final, Literal
 
 Level = Literal["harm", "warning", "notice"]
-#: The highest level. The JSON of `dhara_top` contains this value.
+#: The highest level. The JSON of `dhara_stats` contains this value.
 CRITICAL: Final = "harm"
 
 #: The maximum number of items of one kind that are listed individually.

@@ -22,7 +22,7 @@ from django_dhara.telemetry.task_warnings import describe_kind
 if TYPE_CHECKING:
     from django_stubs_ext import StrOrPromise
 
-#: Names of sections in `Overview.slow`. They appear in log lines, and in the JSON of `dhara_top`.
+#: Names of sections in `Overview.slow`. They appear in log lines, and in the JSON of `dhara_stats`.
 STATUS_COUNTS_SECTION = "standing"
 RECENT_HISTORY_SECTION = "lately"
 

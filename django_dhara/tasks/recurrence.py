@@ -232,7 +232,11 @@ def _build_recurrence(
     name: str = "",
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
+    **unknown: object,
 ) -> Recurrence:
+    for option in unknown:
+        remedy = "Only cron() has a time zone" if option == "tz" else "Put the task's arguments in kwargs={...}"
+        raise TypeError(f"this schedule has no option {option!r}. {remedy}.")
     if not isinstance(name, str):
         raise ScheduleError(f"name must be a string, not {name!r}.")
     if not isinstance(args, (list, tuple)):

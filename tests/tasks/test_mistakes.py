@@ -9,7 +9,7 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.template import Context, Engine
 
 import django_dhara
-from django_dhara import Limit, Rate, limits, retry, schedules, task
+from django_dhara import Limit, Rate, cron, every, limits, retry, schedules, task
 from django_dhara.compat import InvalidTask
 from django_dhara.contrib.celery import shared_task
 from tests.app.tasks import add
@@ -87,3 +87,10 @@ def test_in_async_code_a_blocking_call_names_its_asynchronous_form(db, call, nam
         asyncio.run(view())
     assert f"use {name}() in an async context" in str(raised.value)
     assert f"`await {async_name or f'sync_to_async({name})'}(...)`" in str(raised.value)
+
+
+def test_an_unknown_option_of_a_schedule_is_named():
+    with pytest.raises(TypeError, match=r"no option 'tz'\. Only cron\(\) has a time zone"):
+        every(minutes=1, tz="UTC")
+    with pytest.raises(TypeError, match=r"no option 'shop'\. Put the task's arguments in kwargs"):
+        cron("0 9 * * *", shop=1)
