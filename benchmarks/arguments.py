@@ -41,7 +41,7 @@ def parse(words: Sequence[str] | None = None) -> Arguments:
     given = parser.parse_args(words)
     try:
         commit = "" if given.against is None else commit_of(given.against)
-        scale = Scale(given.quick, given.long, commit, tuple(given.only), given.minutes)
+        scale = Scale(given.quick, commit, tuple(given.only), given.minutes)
         workloads = _workloads(given.workloads, scale)
         others = [_earlier(commit)] if commit else [BARE, *_peers("all" if given.peers is None else given.peers)]
     except ValueError as error:
@@ -80,7 +80,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action=argparse.BooleanOptionalAction, help="record it; default: yes, without --only")
     parser.add_argument("--rounds", type=int, default=3, help="how often each is measured; default: 3")
     parser.add_argument("--quick", action="store_true", help="one round at a tenth of the size; not recorded")
-    parser.add_argument("--long", action="store_true", help="also W15's million")
     parser.add_argument("--minutes", type=float, default=SOAK_MINUTES, help="the length of W25; default: 60")
     parser.add_argument("--json", action="store_true", help="one JSON object on stdout, everything else on stderr")
     return parser

@@ -30,7 +30,7 @@ _TABLES = """
     CREATE TABLE bench_timed (name text, seconds double precision);
 """
 _SETUP_SECONDS, _FILL_SECONDS = 120.0, 900.0
-#: A queue that finishes no task for this long has failed. django-ox can take a minute to close a batch.
+#: A queue that finishes no task for this long has failed.
 _STALL_SECONDS = 75.0
 #: Counting takes a tenth of one session's time at most, and is fine enough for the end of a drain.
 _SHARE, _PAUSE_MIN_SECONDS, _PAUSE_MAX_SECONDS = 10, 0.005, 0.5

@@ -6,18 +6,13 @@ serve PORT              the site with the HTTP API, under gunicorn (W9)
 post COUNT RATE PORT    post COUNT calls of sleep to that site, RATE each second (W9)
 pace SECONDS RATE       enqueue RATE calls of noop each second, one by one, for SECONDS seconds (W8, W20)
 scrape SECONDS          read the metrics at this interval, until it is killed (W8)
-spread COUNT KEYS       enqueue COUNT calls over so many keys with limit 1 (W13, W14)
-probe COUNT             enqueue COUNT such calls with new keys, as `trickle` does (W14)
-members COUNT           enqueue a set of COUNT calls of noop, and its closing task (W15)
-graphs COUNT            enqueue COUNT graphs of five calls of noop (W15)
+spread COUNT KEYS       enqueue COUNT calls over so many keys with limit 1 (W13)
 changes FUNCTION COUNT  enqueue COUNT calls of a function of real.py (W19)
 fleet COUNT             run COUNT workers with default settings, until they are killed (W20)
 listeners COUNT         the same, but they never go on standby (W20)
 burst COUNT             enqueue COUNT calls of `second` at once (W20)
 tenants KIND COUNT KEYS enqueue COUNT calls of `capped` or `ordered`, over so many keys (W21)
-durables FUNCTION COUNT enqueue COUNT calls of a function of durable.py (W22 to W24)
-race COUNT              enqueue COUNT tasks, and send each its message at once (W24)
-resume COUNT            send messages to COUNT waiting tasks, one after the other (W23)
+durables COUNT          enqueue COUNT calls of `steps` (W22)
 mix                     enqueue the mixed load of soak.py, until it is killed (W25)
 steady SHAPE COUNT RATE enqueue COUNT tasks in one of the shapes of costs.py, RATE each second (W26)
 prune                   delete all completed tasks (W26)
@@ -70,14 +65,9 @@ _ELSEWHERE = {
     "post": "posts",
     "scrape": "observed",
     "spread": "limited",
-    "probe": "limited",
     "tenants": "limited",
-    "members": "flows",
-    "graphs": "flows",
     "changes": "real",
     "durables": "durable",
-    "race": "durable",
-    "resume": "durable",
     "mix": "soak",
     "steady": "costs",
     "prune": "costs",
@@ -87,12 +77,8 @@ _ELSEWHERE = {
     "probes": "collected",
 }
 
-if harness.WORKLOAD in {"W13", "W14", "W21"}:
+if harness.WORKLOAD in {"W13", "W21"}:
     from benchmarks.ours import limited
-elif harness.WORKLOAD == "W15":
-    from benchmarks.ours import flows
-
-    flows.time_statements()
 elif harness.WORKLOAD in {"W30", "W31", "W32"}:
     from benchmarks.ours import collected  # noqa: F401 - a worker only polls if its project declares a `Collect`
 
@@ -211,4 +197,4 @@ if __name__ == "__main__":
     elif sys.argv[1] in _ELSEWHERE:
         resolve_name(f"benchmarks.ours.{_ELSEWHERE[sys.argv[1]]}:{sys.argv[1]}")(*sys.argv[2:])
     else:
-        harness.main(setup, Producer, worker, importing="benchmarks.ours.importing")
+        harness.main(setup, Producer, worker)

@@ -1,19 +1,12 @@
-"""The functions with limits. Only W13, W14 and W21 import them: a worker that knows a limit looks for held tasks."""
-
-import time
+"""The functions with limits. Only W13 and W21 import them: a worker that knows a limit looks for held tasks."""
 
 from benchmarks.peers.shared import harness
 from django_dhara import Limit, enqueue_many, task
 
-#: Not a multiple of a worker's poll, so that the calls arrive in all its phases.
-_PROBE_SECONDS = 0.37
-
 
 @task(limits=[Limit(1, per="key")])
 def keyed(i, key):
-    """Return at once. A probe first records its start time."""
-    if key.startswith("probe"):
-        harness.stamp(i)
+    """Return at once."""
 
 
 @task(limits=[Limit(1)])
@@ -47,14 +40,3 @@ def tenants(function: str, count: str, keys: str) -> None:
 def spread(count: str, keys: str) -> None:
     """Enqueue calls of `keyed`, for each key in turn."""
     enqueue_many(keyed.bind(i, str(i % int(keys))) for i in range(int(count)))
-
-
-def probe(count: str) -> None:
-    """Enqueue calls of `keyed` with new keys, which sort after all others."""
-    keyed.enqueue(-1, "0")  # connects
-    sent = []
-    for i in range(int(count)):
-        time.sleep(_PROBE_SECONDS)
-        sent.append((i, time.time()))
-        keyed.enqueue(i, f"probe {i}")
-    harness.save("bench_sent (i, at)", sent)

@@ -10,7 +10,7 @@ if harness.WORKLOAD.startswith("W19"):
     from benchmarks.ours import real  # noqa: F401  # Workers and their child processes only discover this module.
 elif harness.WORKLOAD == "observed":
     from benchmarks.ours import observed  # noqa: F401
-elif harness.WORKLOAD in {"W22", "W23", "W24"}:
+elif harness.WORKLOAD == "W22":
     from benchmarks.ours import durable  # noqa: F401
 elif harness.WORKLOAD == "W25":
     from benchmarks.ours import soak  # noqa: F401

@@ -54,7 +54,7 @@ PEERS: tuple[Contender, ...] = (
         remaining=_unacknowledged,
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
         "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
-        "W16: results in Redis; W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000, "
+        "W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000, "
         "unless the row says otherwise; W28: as in W19, with prefork and prefetch 1; W29: 10 threads, prefetch 1, "
         "autoretry_for, retry_backoff with jitter, 20 attempts",
         needs_redis=True,
@@ -128,7 +128,7 @@ PEERS: tuple[Contender, ...] = (
         requirements=("django-ox==1.9.1", _DJANGO, _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM django_ox_oxtask WHERE status IN ('READY', 'WAITING', 'RUNNING')",
-        settings="CONN_MAX_AGE=None, 20 threads; W5: threads = slots; --interval 1 s, in W4 and W16 0.1 s",
+        settings="CONN_MAX_AGE=None, 20 threads; W5: threads = slots; --interval 1 s, in W4 0.1 s",
         slow=0.1,
         done="SELECT count(*) FROM django_ox_oxtask WHERE status = 'SUCCESSFUL'",
     ),

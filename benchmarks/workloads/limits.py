@@ -1,16 +1,14 @@
-"""W13, W14: what limits cost, whether they are enforced, and whether full keys delay other tasks."""
+"""W13: what limits cost, and whether they are enforced."""
 
 from __future__ import annotations
 
 from typing import ClassVar
 
 from benchmarks.contender import Contender
-from benchmarks.measure import percentile, rate
+from benchmarks.measure import rate
 from benchmarks.ours.done import Done, exact_rate
-from benchmarks.process import DriverFailed
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, OnProgress, Trial
-from benchmarks.workloads.quiet import latencies_of
 from benchmarks.workloads.workload import PGQUEUER, US, Metric, Outcome, Scale, Workload
 
 _SLOTS, _TASKS, _KEYS, _BACKLOG = 20, 60_000, 10_000, 100_000
@@ -123,70 +121,3 @@ class W13(Workload):
 
 def _runs(trial: Trial) -> float:
     return trial.number("SELECT count(*) FROM bench_run")
-
-
-#: Pretends that another worker keeps running the first task of each key.
-_OCCUPY = """
-    UPDATE dhara_task SET state = 'RUNNING', lease = 1, lease_until = now() + interval '1 day', started_at = now(),
-                          attempted_at = now(), worker_id = '00000000-0000-4000-8000-000000000001'
-    WHERE id IN (SELECT DISTINCT ON (line) id FROM dhara_task ORDER BY line, id)
-"""
-_NONE_FULL, _ONE_FULL, _MANY_FULL = "nothing held", "one full key", "10,000 full keys"
-
-
-class W14(Workload):
-    name = "W14"
-    title = "Behind full keys"
-    measures = (
-        "100,000 tasks wait for keys whose only slot is taken, while one worker process runs 60,000 unlimited no-op "
-        "tasks. Then 12 tasks of the limited function are enqueued with free keys, and timed from just before the "
-        "enqueue call to the first line of the function."
-    )
-    prediction = (
-        "A task with a free key starts after 10 ms behind one full key, whose tasks the scan skips. It starts after "
-        "300 ms behind 10,000 full keys, each of which is checked. Unlimited tasks lose nothing with one full key. "
-        "With 10,000 they lose a tenth, the share of its time that a worker spends checking keys."
-    )
-    predicted: ClassVar[dict[str, float]] = {}
-    metrics = (
-        Metric("rate", "unlimited tasks/s"),
-        Metric("p50", "free key p50 ms", 1),
-        Metric("longest", "longest ms", 1, worst=True),
-    )
-    primary = "rate"
-    targets = (
-        Target(_ONE_FULL, "longest", 100, at_most=True, says="a free key behind one full key: ms"),
-        Target(_MANY_FULL, "longest", 500, at_most=True, says="a free key behind 10,000 full keys: ms"),
-        *(
-            Target(row, "rate", 0.9, 0.97, of=(_NONE_FULL,), says=f"unlimited tasks/s with {row}")
-            for row in (_ONE_FULL, _MANY_FULL)
-        ),
-    )
-    _PROBES = 12
-
-    def parts(self, scale: Scale) -> tuple[str, ...]:
-        return (_NONE_FULL, _ONE_FULL, _MANY_FULL)
-
-    def takes(self, contender: Contender, part: str) -> bool:
-        return contender.name == US
-
-    def row(self, contender: Contender, part: str) -> str:
-        return part
-
-    def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
-        count, backlog = scale.count(_TASKS), scale.count(_BACKLOG)
-        keys = {_NONE_FULL: 0, _ONE_FULL: 1, _MANY_FULL: scale.count(_KEYS)}[part]
-        held = [("spread", backlog + keys, keys), _OCCUPY] if keys else []
-        template = lane.further_template(part, [*held, ("fill", "noop", count), "VACUUM ANALYZE"], self.name)
-        with lane.trial(self.name, template) as trial:
-            done = Done(trial.query)
-            with trial.workers(1, _SLOTS) as workers:
-                trial.drain(workers, on_progress, lambda: count - done.count())
-                trial.run("probe", self._PROBES)
-                trial.drain(
-                    workers, on_progress, lambda: self._PROBES - trial.number("SELECT count(*) FROM bench_started")
-                )
-            if keys and done.count() > count + self._PROBES:
-                raise DriverFailed("tasks of full keys have run")
-            waits, speed = latencies_of(trial, self._PROBES), exact_rate(trial.query, count)
-        return Outcome({"rate": speed, "p50": percentile(waits, 50), "longest": max(waits)})

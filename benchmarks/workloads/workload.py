@@ -41,7 +41,6 @@ class Scale:
     """The size of a run: full, or a tenth for a quick check."""
 
     quick: bool = False
-    long: bool = False
     #: The commit of `--against`. Such a comparison needs many rounds, so workloads keep each round short.
     against: str = ""
     #: Only the parts that have one of these texts in their names; empty: all.

@@ -41,7 +41,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["W99"], "unknown workload 'W99'; there are: W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, "),
+        (["W99"], "unknown workload 'W99'; there are: W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W13, W17, "),
         (["W1", "--against", "no-such-commit"], "git knows no commit 'no-such-commit'"),
         (["W1", "--against", "HEAD", "--peers", "none"], "not allowed with argument --against"),
         (["W1", "--only", "3"], "no part has '3' in its name; there are: 1 process; 2 processes"),
@@ -295,7 +295,7 @@ def test_what_was_not_measured_is_neither_held_nor_missed(row):
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=lambda each: each.name)
 def test_every_target_refers_to_a_measured_figure(workload):
-    parts = workload.parts(Scale(long=True))
+    parts = workload.parts(Scale())
     names = {each.name for each in arguments.parse(["all"]).contenders}
     rows = {
         workload.row(each, part)
@@ -546,7 +546,7 @@ def test_progress_prints_few_lines_without_a_terminal():
 
 def test_drivers_import_and_declare_limits_only_when_needed():
     code = """
-from benchmarks.ours import bare, driver, flows, importing, posts
+from benchmarks.ours import bare, driver, posts
 from django_dhara.tasks import registry
 registry.discover()
 assert not registry.limited

@@ -34,9 +34,6 @@ app.conf.update(
 )
 if os.environ.get("BENCH_CONN_MAX_AGE") != "0":  # this keeps connections, whatever Django's settings say
     app.conf.update(CELERY_DB_REUSE_MAX=1000)
-if harness.WORKLOAD == "W16":  # a chord needs the results
-    app.conf.update(result_backend=os.environ["BENCH_REDIS"], task_ignore_result=False)
-    app.set_default()
 
 
 @app.task(name="noop")

@@ -7,11 +7,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "shared"))
 import django_project
 import harness
 
-if harness.WORKLOAD == "W16":
-    _RECONCILE = {"task": "oxpull.batches.reconcile", "cron": "* * * * *"}
-    django_project.configure("django_ox", "oxpull.backend.OxpullBackend", "oxpull", SCHEDULES={"batches": _RECONCILE})
-else:
-    django_project.configure("django_ox", "django_ox.backend.OxBackend")
+django_project.configure("django_ox", "django_ox.backend.OxBackend")
 
 from django_ox.bulk import enqueue_many
 
@@ -24,7 +20,7 @@ def many(task, numbers):
 def worker(slots):
     """Run until SIGTERM. Verbosity 0, or it logs each task."""
     threads = 20 if harness.SHORT else slots
-    pause = "0.1" if harness.WORKLOAD in {"W4", "W16"} else "1"
+    pause = "0.1" if harness.WORKLOAD == "W4" else "1"
     django_project.manage("ox_worker", "--concurrency", str(threads), "--interval", pause, "--verbosity", "0")
 
 

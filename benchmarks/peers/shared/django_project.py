@@ -7,12 +7,12 @@ import harness
 from django.conf import settings
 
 
-def configure(app, backend, *other_apps, queues=(), **options):
+def configure(app, backend, *, queues=(), **options):
     """Set Django up with an app and the backend of its tasks, whose OPTIONS are `options`."""
     settings.configure(
         SECRET_KEY="benchmark",
         USE_TZ=True,
-        INSTALLED_APPS=[app, *other_apps],
+        INSTALLED_APPS=[app],
         DATABASES={"default": harness.django_database(None)},
         TASKS={"default": {"BACKEND": backend, "QUEUES": list(queues), "OPTIONS": options}},
         LOGGING_CONFIG=None,

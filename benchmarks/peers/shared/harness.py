@@ -10,7 +10,6 @@ import logging
 import os
 import threading
 import time
-from importlib import import_module
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -18,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 DSN = os.environ["BENCH_DSN"]
 WORKLOAD = os.environ.get("BENCH_WORKLOAD", "")
 #: Whether this workload's functions take next to no time, so that a worker may run as many at once as suits it.
-SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16", "W19"}
+SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W19"}
 #: The limit of `watched`; 0: it has none.
 LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
 #: The number of child processes that a worker uses instead of threads, or empty.
@@ -93,7 +92,7 @@ async def _awrite(statement, *values):
         _idle.append(connection)
 
 
-def main(setup, producer, worker, run=asyncio.run, importing="importing"):
+def main(setup, producer, worker, run=asyncio.run):
     """Do what the command line says.
 
     Args:
@@ -101,27 +100,16 @@ def main(setup, producer, worker, run=asyncio.run, importing="importing"):
         producer: Called without arguments, returns the context manager.
         worker: Called with the number of slots; runs until SIGTERM.
         run: What runs the coroutine of an async producer.
-        importing: The module with the tasks of W16 and their `start(rows)`.
     """
     logging.basicConfig(level=logging.WARNING)
     choice = _parser().parse_args()
-    start = import_module(importing).start if WORKLOAD == "W16" else None
     if choice.command == "setup":
         setup()
-    elif choice.command == "import":
-        _import(start, choice.count)
     elif choice.command == "worker":
         worker(choice.slots)
     else:
         opening = producer()
         run(_produce_async(opening, choice)) if hasattr(opening, "__aenter__") else _produce(opening, choice)
-
-
-def _import(start, count):
-    began = time.time()
-    start(range(count))
-    save("bench_call (seconds)", [(time.time() - began,)])
-    save("bench_sent (i, at)", [(0, began)])
 
 
 def _produce(opening, choice):
@@ -217,7 +205,6 @@ def _parser():
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)
-    commands.add_parser("import").add_argument("count", type=int)
     trickle = commands.add_parser("trickle")
     trickle.add_argument("count", type=int)
     trickle.add_argument("rate", type=float)
