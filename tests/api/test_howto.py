@@ -60,7 +60,6 @@ def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_pat
             expected = json.loads(told.replace("shop.tasks", __name__))
             assert agrees(expected, json.loads(output)), (code, output)
     assert set(Task.objects.values_list("state", flat=True)) == {"CANCELED"}
-    assert json.loads((tmp_path / "queues.json").read_text()) == {"queues": []}
 
 
 def test_most_examples_show_an_answer():

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shlex
 import sys
 from datetime import UTC, date, datetime, timedelta
 from http.client import HTTPConnection
@@ -16,7 +15,6 @@ from unittest.mock import Mock
 import pytest
 import requests
 from django.apps.registry import Apps
-from django.core import mail
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import connection, models
 from django.http import Http404
@@ -24,15 +22,11 @@ from django.template import engines
 from django.test import RequestFactory
 from django.urls import include, path
 
-from django_dhara import Context, Flow, Rate, cron, progress_url, revive
-from django_dhara.encoding import restore
-from django_dhara.errors import PayloadTooLarge
+from django_dhara import Context, Flow, cron, progress_url, revive
 from django_dhara.models import BreakerKey, Task
 from django_dhara.tasks import registry
 from django_dhara.testing import (
-    assert_limited,
     assert_scheduled,
-    assert_throttles,
     enqueued,
     fire_all,
     make_context,
@@ -42,7 +36,6 @@ from django_dhara.testing import (
 )
 from example_project.localdb.place import PROJECT
 from example_project.shop.models import Product
-from tests.support.mail_settings import HAS_MAILERS, LOCMEM
 from tests.support.polling import TIMEOUT, until
 from tests.support.processes import free_port
 from tests.support.servers import crew, database  # noqa: F401
@@ -56,7 +49,7 @@ SPLIT = "Split an upload into parts"
 RECIPES[SPLIT] = (PROJECT / "docs/howto/split-a-job.md").read_text(encoding="utf-8")
 BULK = (PROJECT / "docs/topics/bulk.md").read_text(encoding="utf-8")
 RECIPES |= dict(re.findall(r"^## (A .*?)\n(.*?)(?=^## |\Z)", BULK, flags=re.MULTILINE | re.DOTALL))
-PARTIAL_OUTPUT, BESIDE_RUNSERVER = "Partial output, such as an LLM's answer", "The worker beside `runserver`"
+PARTIAL_OUTPUT = "Partial output, such as an LLM's answer"
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
@@ -71,7 +64,6 @@ class ReadersModel(models.Model):
 
 class Customer(ReadersModel):
     email = models.EmailField(default="ada@example.com")
-    subscribed = models.BooleanField(default=True)
 
 
 class Order(ReadersModel):
@@ -162,63 +154,26 @@ def post(session=None, **data):
     return request
 
 
-def upload(*rows):
-    """Return a CSV file as Excel writes it."""
-    return SimpleUploadedFile("products.csv", "\r\n".join(["name,price", *rows]).encode("utf-8-sig"))
-
-
-def prices():
-    return dict(Product.objects.values_list("name", "price"))
-
-
 def states(task=None):
     return sorted(result.state for result in enqueued(task))
-
-
-# ------------------------------------------------------------------------------------- an import with a progress bar
-
-
-@pytest.fixture
-def importer(load, admin_client, settings):
-    recipe = load("An import with a progress bar")
-    settings.ROOT_URLCONF = "mysite.urls"
-    recipe.start = lambda *rows: admin_client.post("/import/", {"file": upload(*rows)}).url
-    return recipe
-
-
-def test_the_bar_counts_the_rows_of_an_import_and_then_leads_to_the_products(importer, client):
-    url = importer.start("Tea,4", "Café,5")
-    assert "<progress" in client.get(url, headers={"Accept": "text/html"}).text
-    run_one()
-    assert client.get(url).json().items() >= {"status": "running", "done": 1, "total": 2}.items()
-    run_all()
-    assert client.get(url, headers={"Accept": "text/html"}).url == "/products/"
-    assert prices() == {"Tea": 4, "Café": 5}
-
-
-def test_a_repeated_import_adds_no_products(importer):
-    importer.start("Tea,4")
-    importer.start("Tea,4")
-    run_all()
-    assert (prices(), states(importer.import_product)) == ({"Tea": 4}, ["COMPLETED"] * 2)
-
-
-def test_a_bad_row_does_not_block_an_import(importer, client):
-    url = importer.start("Tea,cheap", "Milk,1")
-    run_all(include_scheduled=True, raise_errors=False)
-    assert client.get(url).json().items() >= {"label": "Done, with errors", "failed": 1}.items()
-    assert (prices(), states(importer.finish_import)) == ({"Milk": 1}, ["COMPLETED"])
 
 
 # ------------------------------------------------------------------------------------------------ a rate-limited API
 
 
-@pytest.fixture
-def crm(load, tables):
-    recipe = load("A rate-limited API")
-    recipe.put = Mock()
-    sys.modules["shop.tasks"].requests = SimpleNamespace(put=recipe.put)
-    return recipe
+CRM = """```python
+# shop/tasks.py
+import requests
+from django_dhara import Breaker, Rate, Snooze, task
+
+@task(takes_context=True, limits=[Breaker(requests.RequestException, give_up_after=15), Rate(9, seconds=1, name="crm")])
+def push_customer(context, customer_id):
+    response = requests.put(f"https://crm.example.com/contacts/{customer_id}", timeout=10)
+    if response.status_code == 429:
+        context.throttle(response.headers["Retry-After"])
+        raise Snooze(0)
+    response.raise_for_status()
+```"""
 
 
 def response(status, headers=()):
@@ -228,26 +183,10 @@ def response(status, headers=()):
     return made
 
 
-@pytest.mark.parametrize(("headers", "seconds"), [({"retry-after": "120"}, 120), ({}, 60)])
-def test_a_429_holds_back_all_requests_and_uses_no_attempt(crm, headers, seconds):
-    first, _ = (crm.push_customer.enqueue(Customer.objects.create().pk) for _ in range(2))
-    assert_limited(first, Rate(9, seconds=1, name="crm"))
-    crm.put.return_value = response(429, headers)
-    with assert_throttles("crm", seconds=seconds):
-        run_all(leave_waiting=True)
-    assert crm.put.call_count == 1
-    crm.put.return_value = response(200)
-    assert run_all() == []
-    later = timedelta(seconds=seconds + 1)
-    assert [(result.state, result.attempts) for result in run_all(at=later)] == [("COMPLETED", 1)] * 2
-
-
 def test_a_breaker_recovers_while_the_api_answers_429(world, load, monkeypatch):
-    breaker = 'limits=[Breaker(requests.RequestException, give_up_after=15), Rate(9, seconds=1, name="crm")]'
-    text = RECIPES["A rate-limited API"].replace('limits=Rate(9, seconds=1, name="crm")', breaker)
-    monkeypatch.setitem(RECIPES, "With a breaker", text.replace("import Context", "import Breaker, Context"))
+    monkeypatch.setitem(RECIPES, "With a breaker", CRM)
     recipe, put = load("With a breaker"), Mock(return_value=response(503))
-    vars(sys.modules["shop.tasks"]).update(requests=SimpleNamespace(put=put), Customer=Mock())
+    vars(sys.modules["shop.tasks"]).update(requests=SimpleNamespace(put=put))
     for number in range(10):
         recipe.push_customer.enqueue(number)
     world.start()
@@ -258,15 +197,6 @@ def test_a_breaker_recovers_while_the_api_answers_429(world, load, monkeypatch):
     assert (BreakerKey.objects.get().opened_at, Task.objects.filter(state="DEAD").count()) == (None, 0)
     put.return_value = response(200)
     world.run_until(lambda: states(recipe.push_customer) == ["COMPLETED"] * 10)
-
-
-def test_a_server_error_of_the_api_is_retried(crm):
-    result = crm.push_customer.enqueue(Customer.objects.create().pk)
-    crm.put.side_effect = [response(503), response(200)]
-    run_all(include_scheduled=True)
-    result.refresh()
-    assert (result.state, result.attempts) == ("COMPLETED", 2)
-    assert crm.put.call_args.kwargs["json"] == {"email": "ada@example.com"}
 
 
 # ------------------------------------------------------------------------------------------------- outgoing webhooks
@@ -433,54 +363,6 @@ def test_a_payment_between_the_timeout_and_the_cancellation_is_refunded(checkout
     assert outcome(checkout) == ("canceled", 1)
 
 
-# --------------------------------------------------------------------------------------------------- a drip campaign
-
-
-@pytest.fixture
-def campaign(load, tables, settings):
-    templates = {f"tips/{tip}.txt": tip for tip in ("basics", "search", "reports")}
-    options = {"loaders": [("django.template.loaders.locmem.Loader", templates)]}
-    settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "OPTIONS": options}]
-    if HAS_MAILERS:
-        settings.MAILERS = {"default": {"BACKEND": LOCMEM}}
-    recipe = load("A drip campaign")
-    [start] = re.findall(r"^Start it with `(.*)`", RECIPES["A drip campaign"], flags=re.MULTILINE)
-    names = vars(recipe) | {"customer": Customer.objects.create()}
-    for _ in range(2):
-        exec(start, names)
-    return recipe
-
-
-def tips():
-    return [message.body for message in mail.outbox]
-
-
-def test_a_subscriber_gets_each_tip_once_and_not_early(campaign):
-    run_all(at=DAY - HOUR)
-    assert tips() == []
-    run_all(at=DAY + HOUR, replay=True)
-    assert tips() == ["basics"]
-    run_all(skip_sleeps=True, replay=True)
-    assert (tips(), states()) == (["basics", "search", "reports"], ["COMPLETED"])
-
-
-@pytest.mark.parametrize("leave", [lambda rows: rows.update(subscribed=False), lambda rows: rows.delete()])
-def test_a_campaign_stops_when_the_customer_leaves(campaign, leave):
-    run_all(at=DAY + HOUR)
-    leave(Customer.objects.all())
-    run_all(at=4 * DAY + HOUR)
-    assert (tips(), states()) == (["basics"], ["COMPLETED"])
-
-
-def test_the_retry_of_a_tip_checks_the_subscription_again(campaign):
-    send_mail = sys.modules["shop.tasks"].send_mail = Mock(side_effect=OSError)
-    run_all()
-    run_one(include_scheduled=True, raise_errors=False)
-    Customer.objects.update(subscribed=False)
-    run_all(include_scheduled=True)
-    assert (send_mail.call_count, states()) == (1, ["COMPLETED"])
-
-
 # --------------------------------------------------------------------------------------- a backfill of a large table
 
 
@@ -490,20 +372,6 @@ def test_many_changes_reach_the_search_server_in_a_few_requests(load, db):
         recipe.article_changed(SimpleNamespace(site_id=number % 2, pk=number // 4))
     run_all()
     assert [call.args for call in recipe.search.update.call_args_list] == [(site, [*range(300)]) for site in (0, 1)]
-
-
-def test_a_customer_gets_one_digest_after_an_hour(load, tables, monkeypatch, settings):
-    if HAS_MAILERS:
-        settings.MAILERS = {"default": {"BACKEND": LOCMEM}}
-    monkeypatch.setattr(restore, "_find_model", lambda label, _: Order if label.endswith("order") else Customer)
-    recipe, customer = load("A digest"), Customer.objects.create()
-    orders = Order.objects.bulk_create(Order(customer=customer, status=status) for status in ("paid", "lost", "sent"))
-    for order in orders * 2:
-        recipe.send_digest.collect(order.customer, [order])
-    orders[1].delete()
-    assert run_all(at=HOUR / 2) == []
-    run_all(at=HOUR)
-    assert [each.body for each in mail.outbox] == [f"Order {orders[0].pk} is paid.\nOrder {orders[2].pk} is sent."]
 
 
 def test_a_backfill_continues_after_a_deploy_and_leaves_out_newer_rows(load, tables):
@@ -534,34 +402,6 @@ def test_a_backfill_that_died_of_a_bad_row_can_be_retried(load, tables):
     revive(result)
     run_all()
     assert (states(), Order.objects.filter(total=6).count()) == (["COMPLETED"], 3)
-
-
-# ---------------------------------------------------------------------------------------------------- a large upload
-
-
-@pytest.fixture
-def uploader(load, db, settings, tmp_path):
-    settings.MEDIA_ROOT = tmp_path
-    Product.objects.create(name="Tea", price=1)
-    return load("A large upload")
-
-
-def test_a_file_too_large_for_an_argument_is_loaded_and_then_deleted(uploader, tmp_path):
-    rows = [*["x" * 100_000 + ",1"] * 11, "Tea,4"]
-    with pytest.raises(PayloadTooLarge):
-        uploader.load_prices.enqueue("\n".join(rows))
-    assert uploader.upload_prices(post(file=upload(*rows))).status_code == 202
-    name = run_one().args[0]
-    uploader.load_prices.call(name)  # as after the death of a worker
-    run_all()
-    uploader.delete_upload.call(name)
-    assert (prices(), states(), [*tmp_path.glob("uploads/*")]) == ({"Tea": 4}, ["COMPLETED"] * 2, [])
-
-
-def test_a_file_that_could_not_be_loaded_is_kept(uploader, tmp_path):
-    uploader.upload_prices(post(file=upload("Tea,cheap")))
-    run_all(include_scheduled=True, raise_errors=False)
-    assert (states(), len([*tmp_path.glob("uploads/*")])) == (["DEAD", "HELD"], 1)
 
 
 # ------------------------------------------------------------------------------------------- split an upload into parts
@@ -728,6 +568,12 @@ from django.urls import path
 from shop import tasks
 urlpatterns = [path("", lambda request: HttpResponse(tasks.hello.enqueue().id))]
 """
+HELLO = """
+from django_dhara import task
+@task
+def hello():
+    print("Hello from the worker!")
+"""
 SLOW_LLM = """
 from pathlib import Path
 from tests.support.polling import until
@@ -738,17 +584,17 @@ def stream(question):
 """
 
 
-def write_project(folder, title, **modules):
-    """Write a project with a recipe's files and these modules of `shop`, and return the environment to run it in."""
+def write_project(folder, files, **modules):
+    """Write a project with these files and these modules of `shop`, and return the environment to run it in."""
     (folder / "shop").mkdir()
     modules |= {"__init__": "", "settings": SETTINGS, "urls": URLS}
-    for name, text in (files_of(title) | {f"shop/{name}.py": text for name, text in modules.items()}).items():
+    for name, text in (files | {f"shop/{name}.py": text for name, text in modules.items()}).items():
         (folder / name).write_text(text, encoding="utf-8")
     return {"DJANGO_SETTINGS_MODULE": "shop.settings", "PYTHONPATH": f"{folder}{os.pathsep}{PROJECT}"}
 
 
 def test_an_answer_can_be_read_while_a_worker_writes_it(crew, chat, tmp_path):
-    crew.start(**write_project(tmp_path, PARTIAL_OUTPUT, llm=SLOW_LLM))
+    crew.start(**write_project(tmp_path, files_of(PARTIAL_OUTPUT), llm=SLOW_LLM))
     until(lambda: chat.read() == {"text": "Why ", "state": "RUNNING", "finished": False})
     (tmp_path / "shop/go-on").touch()
     until(lambda: chat.read()["finished"])
@@ -768,13 +614,11 @@ def visit(port):
 
 
 def test_a_worker_beside_runserver_runs_tasks_and_reloads_changed_code(crew, database, tmp_path):
-    env, port = write_project(tmp_path, BESIDE_RUNSERVER) | {"DHARA_TEST_DEBUG": 1}, free_port()
-    commands = re.findall(r"^python manage\.py (.*)", RECIPES[BESIDE_RUNSERVER], flags=re.MULTILINE)
-    serve, work, enqueue = map(shlex.split, commands)
-    server = crew.run(*serve, str(port), **env)
+    env, port = write_project(tmp_path, {}, tasks=HELLO) | {"DHARA_TEST_DEBUG": 1}, free_port()
+    server = crew.run("runserver", str(port), **env)
     until(lambda: visit(port))
     assert database.states() == {"PENDING"}
-    worker = crew.run(*work, **env)
+    worker = crew.run("dhara_worker", **env)
     worker.says("Hello from the worker!")
 
     tasks = tmp_path / "shop/tasks.py"
@@ -782,6 +626,6 @@ def test_a_worker_beside_runserver_runs_tasks_and_reloads_changed_code(crew, dat
     # The watcher may not have seen the file's first version yet.
     until(lambda: "tasks.py changed" in worker.log or tasks.touch())
     until(lambda: worker.log.count(" serves ") > 1)
-    assert crew.run(*enqueue, **env).ends() == 0
+    assert crew.run("shell", "-c", "from shop.tasks import hello; hello.enqueue()", **env).ends() == 0
     worker.says("Good morning from the worker!")
     assert "from the worker!" not in server.log

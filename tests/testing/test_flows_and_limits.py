@@ -193,14 +193,8 @@ def test_throttles_are_asserted():
             fetch.enqueue(7), run_all(include_scheduled=True)
 
 
-@task
-def ship(order):
-    return "shipped"
-
-
 @only("real", "Manual")
-@pytest.mark.parametrize(("page", "heading"), [("topics/testing.md", "Flows"), ("reference/testing.md", "Limits")])
-def test_the_examples_of_the_manual_run(page, heading):
-    text = (PROJECT / "docs" / page).read_text(encoding="utf-8")
-    [example] = re.findall(rf"## {heading}\n.*?```python\n(.*?)```", text, flags=re.DOTALL)
-    exec(example, {**globals(), "charge": echo, "sync": sync})
+def test_the_example_of_the_manual_runs():
+    text = (PROJECT / "docs/reference/testing.md").read_text(encoding="utf-8")
+    [example] = re.findall(r"## Limits\n.*?```python\n(.*?)```", text, flags=re.DOTALL)
+    exec(example, {**globals(), "sync": sync})

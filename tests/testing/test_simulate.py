@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import sys
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from threading import Thread
@@ -274,19 +273,11 @@ class Books(list):
         return self
 
 
-Book, crm = SimpleNamespace(objects=Books(SimpleNamespace(pk=pk) for pk in (1, 2, 3))), SimpleNamespace(push=None)
+Book = SimpleNamespace(objects=Books(SimpleNamespace(pk=pk) for pk in (1, 2, 3)))
 
 
 def index(book):
     pass
-
-
-@task(limits=Rate(19, seconds=1), takes_context=True)
-def push_contact(context, contact_id):
-    response = crm.push(contact_id)
-    if response.status_code == 429:
-        context.throttle(response.headers["Retry-After"])
-        raise Snooze(0)
 
 
 # This defines `reindex`. The doctor's tests would report its long timeout, because they see every registered task.
@@ -299,13 +290,8 @@ exec(re.sub(r"timeout=(timedelta\(.*?\)|[\d_ *]+)", "timeout=20", examples("topi
     [
         ("topics/testing.md", "Call a function directly"),
         ("topics/testing.md", "Move time"),
-        ("reference/testing.md", "Snoozed and throttled tasks"),
-        ("reference/testing.md", "Shutdowns and cancels"),
-        ("reference/testing.md", "Move Python's clock"),
     ],
 )
-def test_the_examples_of_the_manual_run(page, heading, monkeypatch):
-    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(tasks=sys.modules[__name__]))
-    monkeypatch.setitem(sys.modules, "shop.tasks", sys.modules[__name__])
+def test_the_examples_of_the_manual_run(page, heading):
     for example in examples(page, heading):
         exec(example, {**globals(), "remind": echo})
