@@ -7,17 +7,22 @@ import sys
 from datetime import UTC, date, datetime, timedelta
 from http.client import HTTPConnection
 from importlib.util import spec_from_file_location
+from operator import itemgetter
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import requests
 from django.apps.registry import Apps
+from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import connection, models
 from django.http import Http404
+from django.template import engines
 from django.test import RequestFactory
+from django.urls import include, path
 
-from django_dhara import cron, revive
+from django_dhara import Context, Flow, cron, progress_url, revive
 from django_dhara.models import BreakerKey, Task
 from django_dhara.tasks import registry
 from django_dhara.testing import (
@@ -40,6 +45,8 @@ pytestmark = [pytest.mark.thorough, pytest.mark.versions]
 
 PAGE = (PROJECT / "docs/howto/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, flags=re.MULTILINE | re.DOTALL))
+SPLIT = "Split an upload into parts"
+RECIPES[SPLIT] = (PROJECT / "docs/howto/split-a-job.md").read_text(encoding="utf-8")
 BULK = (PROJECT / "docs/topics/bulk.md").read_text(encoding="utf-8")
 RECIPES |= dict(re.findall(r"^## (A .*?)\n(.*?)(?=^## |\Z)", BULK, flags=re.MULTILINE | re.DOTALL))
 PARTIAL_OUTPUT = "Partial output, such as an LLM's answer"
@@ -81,6 +88,22 @@ class Endpoint(ReadersModel):
     succeeded_at = models.DateTimeField(null=True)
 
 
+class Document(ReadersModel):
+    owner_id = models.IntegerField()
+    file = models.FileField()
+    job_id = models.UUIDField(null=True)
+    text = models.TextField(default="")
+
+    def get_absolute_url(self):
+        return f"/documents/{self.pk}/"
+
+
+class Page(ReadersModel):
+    document = models.ForeignKey(Document, models.CASCADE)
+    number = models.IntegerField()
+    text = models.TextField()
+
+
 def files_of(title):
     """Return the Python examples of a recipe, by the path in their first line."""
     examples = re.findall(r"^```python\n(.*?)^```", RECIPES[title], flags=re.MULTILINE | re.DOTALL)
@@ -101,8 +124,9 @@ def load(monkeypatch, tmp_path):
         return vars(sys.modules[name])
 
     def load(title):
-        module("shop", __path__=[], payments=Mock(), llm=Mock(), search=Mock())
+        module("shop", __path__=[], payments=Mock(), llm=Mock(), ocr=Mock(), search=Mock())
         module("shop.models", Customer=Customer, Endpoint=Endpoint, Order=Order, Product=Product, Statement=Statement)
+        vars(sys.modules["shop.models"]).update(Document=Document, Page=Page)
         names = {}
         for name, example in files_of(title).items():
             made = module(name.removesuffix(".py").replace("/", "."))
@@ -378,6 +402,120 @@ def test_a_backfill_that_died_of_a_bad_row_can_be_retried(load, tables):
     revive(result)
     run_all()
     assert (states(), Order.objects.filter(total=6).count()) == (["COMPLETED"], 3)
+
+
+# ------------------------------------------------------------------------------------------- split an upload into parts
+
+
+@pytest.fixture
+def reader(transactional_db, load, settings, tmp_path, client):
+    """Each letter of an upload is a page. `reads` lists the pages that were sent to the API."""
+    with connection.schema_editor() as editor:
+        editor.create_model(Document), editor.create_model(Page)
+    recipe, settings.MEDIA_ROOT = load(SPLIT), tmp_path
+    settings.ROOT_URLCONF = urls = ModuleType("urls")
+    urls.urlpatterns = [path("<int:pk>/", recipe.stop, name="stop"), path("", include("django_dhara.progress.urls"))]
+    recipe.reads, recipe.is_down = [], False
+
+    def read(file, number):
+        recipe.reads.append(letter := Path(file.path).read_text()[number])
+        if recipe.is_down:
+            raise ConnectionError
+        return letter.upper()
+
+    recipe.ocr.count_pages, recipe.ocr.read = lambda file: file.size, read
+    recipe.send = lambda text, owner=1: recipe.upload(post_as(owner, file=SimpleUploadedFile("scan", text.encode())))
+    recipe.press = lambda owner=1, **button: recipe.stop(post_as(owner, **button), Document.objects.get().pk)
+    recipe.bar = lambda: itemgetter("status", "done")(client.get(progress_url(Document.objects.get().job_id)).json())
+    yield recipe
+    with connection.schema_editor() as editor:
+        editor.delete_model(Page), editor.delete_model(Document)
+
+
+def post_as(owner, **data):
+    request = post(**data)
+    request.user.pk = owner
+    return request
+
+
+def texts():
+    return [document.text.split() for document in Document.objects.order_by("pk")]
+
+
+@pytest.mark.parametrize("how", ["revive", "start anew", "start anew after pruning"])
+def test_a_canceled_document_is_finished_without_reading_a_page_twice(reader, how):
+    reader.send("abc")
+    run_one(), run_one()
+    assert reader.bar() == ("running", 2)
+    reader.press()
+    assert (run_all(), reader.bar()[0], reader.reads, texts()) == ([], "canceled", ["a"], [[]])
+    if how == "start anew after pruning":
+        Flow(Document.objects.get().job_id).delete()
+    revive(Document.objects.get().job_id) if how == "revive" else reader.press(restart="")
+    run_all()
+    assert (reader.bar()[0], sorted(reader.reads), texts()) == ("succeeded", [*"abc"], [[*"ABC"]])
+
+
+@pytest.mark.parametrize("runs", [0, 2, 4, 5])
+def test_a_document_can_start_anew_at_any_point(reader, runs):
+    reader.send("abc")
+    for _ in range(runs):
+        run_one()
+    reader.press(restart="")
+    run_all()
+    assert (reader.bar()[0], sorted(reader.reads), texts()) == ("succeeded", [*"abc"], [[*"ABC"]])
+
+
+def test_a_page_that_is_saved_after_a_new_start_is_not_read_again(reader):
+    reader.send("ab"), run_one()
+    reader.read_page.call(1, Document.objects.get().pk, 0)  # as a running page of a canceled job does
+    run_all()
+    assert (reader.reads, texts()) == ([*"ab"], [[*"AB"]])
+
+
+def test_repeated_runs_add_no_pages(reader, monkeypatch):
+    add, errors = Context.add, [OSError()]
+
+    def add_and_fail_once(context, calls):
+        add(context, calls)
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(Context, "add", add_and_fail_once)
+    reader.send("ab")
+    run_all(include_scheduled=True, raise_errors=False)
+    assert (errors, states(reader.read_page), texts()) == ([], ["COMPLETED"] * 2, [[*"AB"]])
+    reader.read_page.call(1, Document.objects.get().pk, 0)  # as after the death of a worker
+    assert Page.objects.count() == 2
+
+
+def test_only_the_owner_can_use_the_buttons_below_the_bar(reader):
+    url, document = reader.send("ab").url, Document.objects.get()
+    assert url == document.get_absolute_url()
+    [template] = re.findall(r"^```django\n(.*?)^```", RECIPES[SPLIT], flags=re.MULTILINE | re.DOTALL)
+    page = engines["django"].from_string(template).render({"document": document, "csrf_token": "token"})
+    assert "<progress" in page
+    assert f'action="/{document.pk}/"' in page
+    with pytest.raises(Http404):
+        reader.press(owner=2)
+
+
+def test_a_small_document_does_not_wait_for_a_large_one_of_another_owner(world, reader):
+    reader.send("a" * 40), reader.send("b", owner=2)
+    run_one(), run_one()
+    world.start("--concurrency", "1")
+    world.run_until(lambda: all(texts()))
+    assert reader.reads.index("b") < 20
+
+
+def test_pages_wait_for_the_end_of_an_outage(world, reader):
+    reader.is_down = True
+    reader.send("a" * 40)
+    world.start()
+    world.run(3)
+    assert (len(reader.reads) < 40, states(reader.read_page)) == (True, ["HELD"] * 40)
+    reader.is_down = False
+    world.run_until(lambda: texts() == [["A"] * 40])
 
 
 # ---------------------------------------------------------------------------------------------------- partial output
