@@ -366,7 +366,11 @@ def test_the_hook_for_wagtail_lets_only_its_tasks_skip_a_deleted_row(run_page, s
     }
 
 
-def test_the_manual_has_at_most_72000_written_words():
-    pages = (page.read_text(encoding="utf-8") for page in ROOT.glob("docs/**/*.md"))
+def test_the_production_page_fits_on_two_screens():
+    assert len((ROOT / "docs/howto/production.md").read_text(encoding="utf-8").splitlines()) <= 70
+
+
+def test_the_rest_of_the_manual_has_at_most_68000_written_words():
+    pages = (page.read_text(encoding="utf-8") for page in ROOT.glob("docs/**/*.md") if page.name != "production.md")
     written = (re.sub(r"<!-- begin .*?<!-- end .*?-->", "", page, flags=re.DOTALL) for page in pages)
-    assert sum(len(page.split()) for page in written) <= 72_000
+    assert sum(len(page.split()) for page in written) <= 68_000
