@@ -1,20 +1,18 @@
 # shellcheck shell=bash
 # Measures the coverage of all quick and thorough tests. That takes longer than one stage may, so two stages share the work.
 
-# The first stage runs the quick tests and these thorough ones. The second one runs the rest, and checks the sum.
-CORE_TESTS=(tests/{access,alerts,flows,lifecycle,limits,management,operate,processes,run,steps})
-
+# The first stage runs the tests of `quick` and `thorough-core`. The second one runs those of `thorough`, and checks the sum.
 stage_coverage_core() { record_coverage core core_tests; }
 
 core_tests() {
   stage_quick
-  stage_thorough "${CORE_TESTS[@]}"
+  stage_thorough_core
 }
 
 stage_coverage() {
   if [[ ! -e $(coverage_file core) ]]; then
     cannot_run "coverage: the stage coverage-core has to run first, with the same files"
-  elif record_coverage rest stage_thorough "${CORE_TESTS[@]/#/--ignore=}"; then
+  elif record_coverage rest stage_thorough; then
     step "coverage" check_coverage
   fi
 }

@@ -9,7 +9,15 @@ stage_quick() {
   step "README: demo" .venv/bin/python manage.py dhara_demo
 }
 
-stage_thorough() {
+# On a slow machine, the thorough tests take longer than one stage may. So the first stage runs these, and the second one the rest.
+CORE_TESTS=(tests/{access,alerts,flows,lifecycle,limits,management,operate,processes,run,steps})
+
+stage_thorough_core() { thorough_tests "${CORE_TESTS[@]}"; }
+
+stage_thorough() { thorough_tests "${CORE_TESTS[@]/#/--ignore=}"; }
+
+# thorough_tests ARGUMENT...
+thorough_tests() {
   has tools
   has deploy_tools
   parallel_tests thorough "$@"
