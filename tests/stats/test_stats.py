@@ -422,6 +422,7 @@ def test_waiting_tasks_are_reported_by_queue(db):
 
 
 def test_queues_with_waiting_tasks_are_found_without_reading_the_tasks(db):
+    run("TRUNCATE dhara_task CASCADE")  # the scan would also read the dead rows of earlier tests
     a_task()
     with connection.cursor() as cursor:
         cursor.execute(
