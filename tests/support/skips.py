@@ -10,7 +10,7 @@ import pytest
 
 #: Patterns for the whole reason of a skip.
 ALLOWED = (
-    r"needs (Python|Django|PostgreSQL) [\d.]+( or later| or [\d.]+)?",  # another stage has that version
+    r"needs (Python|Django|PostgreSQL|sentry-sdk) [\d.]+( or later| or [\d.]+)?",  # another stage has that version
     "needs the PostgreSQL extension Citus",  # neither Debian nor conda-forge has it
     "needs a user other than root",  # CI installs packages and creates namespaces
 )

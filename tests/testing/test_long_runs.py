@@ -40,7 +40,8 @@ def test_each_task_takes_six_statements_besides_savepoints_and_settings():
         enqueue(tasks)
         with CaptureQueriesContext(connection) as queries:
             assert len(run_all()) == tasks
-        return sum(not re.search("^SELECT 1$|SAVEPOINT|'jit'", query["sql"]) for query in queries)
+        texts = [query["sql"] or "" for query in queries]  # Django 5.2 logs some statements without their text
+        return sum(not re.search("^SELECT 1$|SAVEPOINT|'jit'", text) for text in texts)
 
     assert count_statements(MANY + 2) - count_statements(2) == 6 * MANY
 
