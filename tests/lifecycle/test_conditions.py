@@ -74,6 +74,7 @@ EXEMPT = re.compile(
         | FROM\ (dhara_command\s+|dhara_worker\ )WHERE\ [^\n]*  # concerns neither a task nor a step
         | CASE\ WHEN\ line\ IS\ NULL\ AND\   # chooses the state of a follower's new task
         | float8\ IS\ NULL\ AND\ EXISTS\ \(\s+SELECT\ FROM\ dhara_task\ WHERE\   # chooses which lanes to remember
+        | FROM\ place\ CROSS\ JOIN\ LATERAL\ \(\s+SELECT\ FROM\ dhara_task\ WHERE\   # chooses when to find new lanes
         | verb\ =\ 'interrupt'\ AND\   # chooses what to write into the history
         )\Z""",
     re.VERBOSE,
