@@ -126,7 +126,7 @@ def test_the_spans_of_a_request_do_not_have_the_arguments(settings):
     assert CUSTOMER not in json.dumps(received.items)
 
 
-@pytest.mark.skipif(HAS_TRANSACTIONS, reason="needs sentry-sdk 3 or later")
+@pytest.mark.skipif(HAS_TRANSACTIONS, reason="needs sentry-sdk 3 or later")  # only streamed spans have this hook
 @pytest.mark.parametrize("fails", [False, True])
 def test_the_projects_own_span_filter_still_runs(settings, fails):
     def rename(span, hint):
