@@ -2,7 +2,7 @@
 # Finds or installs Python, the project, its tools, and the programs that some tests need.
 
 # Debian packages. If one is missing, the tests that need it fail.
-PROGRAMS="chromium-headless-shell etcd-server faketime haproxy iproute2 patroni pgbouncer postgresql prometheus redis-server"
+PROGRAMS="chromium-headless-shell etcd-server faketime gcc haproxy iproute2 libc6-dev patroni pgbouncer postgresql prometheus redis-server"
 
 python_of() { command -v "python3.$1"; }
 

@@ -328,7 +328,7 @@ PROFILES = {
             floors={"F10s": 4},
             actions=3.0,
             clock=True,
-            requires=("faketime",),
+            requires=("cc",),
             recovers=False,
         ),
         Profile(

@@ -15,6 +15,7 @@ import psycopg
 
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server
+from tests.support.clocks import ServerClock
 from tests.support.polling import until
 from tests.support.processes import Process, url_of
 
@@ -22,8 +23,6 @@ DATABASE, ROLE = "dhara", "app"
 
 #: The size of a clock jump in seconds. Runs with jumps last less than half as long, so a time reveals its offset.
 STEP = 3600
-#: Server processes are single-threaded, so they do not need the multithreaded libfaketime.
-FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1"
 
 #: For tests only. The row lock serializes a task's changes, so `n` gives their order. `verb` is the statement's tag.
 TRIGGER_LOG = """
@@ -86,13 +85,8 @@ class ChaosServer:
         #: How far the server's clock is ahead of ours, in seconds.
         self.ahead = 0
         if clock:
-            self.step_clock(0)
-            self._environment = {
-                "LD_PRELOAD": FAKETIME,
-                "FAKETIME_TIMESTAMP_FILE": str(self.folder / "clock"),
-                "FAKETIME_NO_CACHE": "1",
-                "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-            }
+            self._clock = ServerClock(self.folder)
+            self._environment = self._clock.environment
         self.use("first")
 
     def use(self, name):
@@ -186,10 +180,7 @@ class ChaosServer:
     def step_clock(self, seconds):
         """Move the clock of every server process by this many seconds."""
         self.ahead += seconds
-        new = self.folder / "clock.new"
-        new.write_text(f"{self.ahead:+d}s")
-        new.chmod(0o644)
-        new.rename(self.folder / "clock")
+        self._clock.set_offset(self.ahead)
 
     def now(self):
         """The server's time, in seconds since 1970."""

@@ -1,11 +1,10 @@
 """Clocks: a worker's own clock is irrelevant, the database's clock may jump, and no task starts early."""
 
-import tempfile
 from pathlib import Path
 
 import pytest
 
-from tests.support.clocks import FAKED, needs_faketime
+from tests.support.clocks import FAKED, ServerClock, needs_compiler, needs_faketime
 from tests.support.polling import NEVER, for_as_long_as, until
 from tests.support.processes import Crew
 from tests.support.servers import an_own_server
@@ -61,23 +60,20 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
 
 @pytest.fixture
 def moved_clock(tmp_path):
-    """Yield a crew, a database, and a function that moves the clock of the database's server."""
-    clock = Path(tempfile.mkstemp(prefix="dhara-clock-")[1])
-    clock.write_text("+0\n")
-    clock.chmod(0o644)  # the server runs as another OS user
+    """Yield a crew, a database, and a function that sets how many seconds the server's clock is ahead."""
     with an_own_server() as server:
         server.stop()
-        server.cluster.environment |= FAKED | {"FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
+        clock = ServerClock(server.folder)
+        server.cluster.environment |= clock.environment
         server.start()
         crew = Crew(tmp_path, server.connect(), **server.env)
-        yield crew, server.database, lambda to: clock.write_text(f"{to}\n")
+        yield crew, server.database, clock.set_offset
         crew.end()
         server.database.close()
-    clock.unlink()
 
 
 @pytest.mark.lease(2)
-@needs_faketime
+@needs_compiler
 def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):  # H12
     crew, database, move_clock = moved_clock
     workers = [crew.start() for _ in range(2)]
@@ -85,14 +81,14 @@ def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):
     before = database.value(hours)
     tasks = [database.add("doze", f"forward {n}", 4.0) for n in range(6)]
     until(lambda: all(database.effects(f"forward {n}") for n in range(6)))
-    move_clock("+1h")
+    move_clock(3600)
     assert 0.9 < database.value(hours) - before < 1.1, "the clock did not step"
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 6)
     assert max(database.effects(f"forward {n}") for n in range(6)) <= 2
     assert max(database.task(task)["lost"] for task in tasks) <= 1
     tasks = [database.add("doze", f"backward {n}", 4.0) for n in range(6)]
     until(lambda: all(database.effects(f"backward {n}") for n in range(6)))
-    move_clock("+0")
+    move_clock(0)
     after = database.add("count", "after")
     until(lambda: database.states(after, *tasks) == ["COMPLETED"] * 7)
     assert [database.effects(f"backward {n}") for n in range(6)] == [1] * 6
