@@ -18,7 +18,7 @@ OURS = Contender(
     remaining=_REMAINING,
     done=_DONE,
     settings="manage.py dhara_worker --concurrency SLOTS with default settings (finished tasks are kept; fencing, "
-    "reaper and pruner are on); prepared statements on (PREPARED_ENQUEUES); logging at WARNING",
+    "reaper and pruner are on); logging at WARNING",
 )
 BARE = Contender(
     name="bare",

@@ -21,8 +21,6 @@ ALLOWED_HOSTS = ["127.0.0.1"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
 if __version__.startswith(("1.1.", "1.2.")):  # only these versions need it, and 1.0 would refuse it
     DHARA = {"DEFAULTS": import_module("django_dhara.conf.defaults").VERSIONS[-1]}
-# Not in OPTIONS, where earlier commits would refuse it.
-os.environ.setdefault("DHARA_PREPARED_ENQUEUES", "1")
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

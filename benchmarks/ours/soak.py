@@ -133,9 +133,10 @@ def tick():
     """Run on a schedule."""
 
 
-#: Each way of enqueueing, with its weight. The keys of limits and of unique tasks keep changing.
+#: Each way of enqueueing, with its weight. Queues, errors, and the keys of limits and unique tasks keep changing.
 _MIX = (
-    (28, plain.enqueue),
+    (26, plain.enqueue),
+    (2, lambda i: plain.using(queue_name=f"customer-{i // 300}").enqueue(i)),
     (2, lambda i: plain.enqueue(i, random.randbytes(2000).hex())),
     (2, lambda i: plain.using(idempotency_key=str(i)).enqueue(i)),
     (2, lambda i: plain.using(run_after=timedelta(seconds=5)).enqueue(i)),

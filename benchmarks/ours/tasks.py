@@ -42,12 +42,6 @@ def second(i):
 
 
 @task
-def blink(i):
-    """Wait as for one query: 1 ms."""
-    time.sleep(0.001)
-
-
-@task
 async def asleep(i):
     """Wait as long as `sleep`, on the event loop."""
     await asyncio.sleep(harness.nap(i))

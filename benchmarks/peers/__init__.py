@@ -13,10 +13,11 @@ import psycopg
 from benchmarks.contender import Contender
 from benchmarks.peers.redis import count
 
-_PSYCOPG = "psycopg[binary]==3.3.9"
-_DJANGO = "Django==6.1.3"
+_PSYCOPG = "psycopg[binary]==3.3.11"
+_DJANGO = "Django==6.1.4"
 #: Most of a real task's time is spent in these two packages, so Celery gets the versions that django_dhara runs with.
 SAME_ORM = (f"Django=={django.__version__}", f"psycopg[binary]=={psycopg.__version__}")
+_CELERY = ("celery[redis]==5.7.0", "redis==8.2.1", "hiredis==3.5.0", *SAME_ORM)
 
 
 def _unacknowledged(variables: Mapping[str, str]) -> int:
@@ -29,7 +30,7 @@ PEERS: tuple[Contender, ...] = (
         name="graphile-worker",
         driver=("node", "peers/graphile-worker/driver.mjs"),
         # It needs Node 22 or later. The second package provides Node, whatever the machine has.
-        requirements=("graphile-worker@0.18.0", "node@24.21.0"),
+        requirements=("graphile-worker@0.18.1", "node@26.15.1"),
         ecosystem="node",
         remaining="SELECT count(*) FROM graphile_worker._private_jobs",
         settings="as on its performance page: 24 concurrent jobs, 25 connections, local queue 500, completions batched "
@@ -38,7 +39,7 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="pgqueuer",
         driver=("{python}", "peers/pgqueuer/driver.py"),
-        requirements=("pgqueuer[asyncpg]==1.6.0", "asyncpg==0.32.0", "uvloop==0.23.0", _PSYCOPG),
+        requirements=("pgqueuer[asyncpg]==2.5.0", "asyncpg==0.32.0", "uvloop==0.24.0", _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM pgqueuer",
         settings="asyncpg, uvloop, all tables logged, batch size 100; W5: batch size 1, max_concurrent_tasks = slots "
@@ -49,16 +50,28 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="celery",
         driver=("{python}", "peers/celery/driver.py"),
-        requirements=("celery[redis]==5.7.0", "redis==8.1.0", "hiredis==3.5.0", *SAME_ORM),
+        requirements=_CELERY,
         ecosystem="python",
         remaining=_unacknowledged,
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
         "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
         "W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000, "
-        "unless the row says otherwise; W28: as in W19, with prefork and prefetch 1; W29: 10 threads, prefetch 1, "
+        "unless the row says otherwise; W28: default settings; W29: default settings, 10 threads, "
         "autoretry_for, retry_backoff with jitter, 20 attempts",
         needs_redis=True,
         slow=0.2,
+    ),
+    Contender(
+        name="celery-defaults",
+        driver=("{python}", "peers/celery/driver.py", "--defaults"),
+        requirements=_CELERY,
+        ecosystem="python",
+        remaining=_unacknowledged,
+        settings="Redis as for `celery`; Celery's default settings: one prefork process for each core, early "
+        "acknowledgement, prefetch 4, no result backend",
+        needs_redis=True,
+        slow=0.2,
+        only=("W1", "W2", "W4"),
     ),
     Contender(
         name="celery-apps",
@@ -78,7 +91,7 @@ PEERS: tuple[Contender, ...] = (
             "celery-batches==0.11",
             "celery[redis]==5.6.3",
             "kombu==5.7.0",
-            "redis==8.1.0",
+            "redis==8.2.1",
             "hiredis==3.5.0",
             *SAME_ORM,
         ),
@@ -92,7 +105,7 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="oban",
         driver=("{python}", "peers/oban/driver.py"),
-        requirements=("oban==0.7.0", "uvloop==0.23.0", "psycopg-pool==3.3.3", _PSYCOPG),
+        requirements=("oban==0.7.0", "uvloop==0.24.0", "psycopg-pool==3.3.4", _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM oban_jobs WHERE state IN ('available', 'scheduled', 'executing', 'retryable')",
         settings="uvloop, its own pool of up to 10 connections, queue limit 500; W1: no ANALYZE; "
@@ -103,7 +116,7 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="procrastinate",
         driver=("{python}", "peers/procrastinate/driver.py"),
-        requirements=("procrastinate==3.10.0", "psycopg-pool==3.3.3", _PSYCOPG),
+        requirements=("procrastinate==3.12.0", "psycopg-pool==3.3.4", _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM procrastinate_jobs WHERE status IN ('todo', 'doing')",
         settings="async, pool of up to 10 connections, concurrency 10, finished jobs kept; W5: concurrency = slots",

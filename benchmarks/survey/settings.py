@@ -1,11 +1,8 @@
 """The settings of W33: a site with the admin, the HTTP API, and a second backend that has a hook."""
 
-import os
-
 from benchmarks.ours.admin_settings import *  # noqa: F403
 from benchmarks.ours.admin_settings import DATABASES, TASKS
 
-os.environ["DHARA_PREPARED_ENQUEUES"] = "0"
 DATABASES["default"]["OPTIONS"] = {"options": "-c jit=on"}  # the default, which the suite's server turns off
 ROOT_URLCONF = "benchmarks.survey.floors"
 MAILERS = {

@@ -2,7 +2,7 @@
 
 from benchmarks.workloads.collected import W30, W31, W32
 from benchmarks.workloads.costs import W26
-from benchmarks.workloads.drain import W1, W5, W10, W18
+from benchmarks.workloads.drain import W1, W5, W10
 from benchmarks.workloads.durable import W22
 from benchmarks.workloads.enqueue import W2, W3
 from benchmarks.workloads.fleet import W20
@@ -21,7 +21,7 @@ from benchmarks.workloads.survey import W33
 from benchmarks.workloads.workload import Workload
 
 _ALL = (
-    W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W13, W17, W18, W19, W20, W21, W22, W25, W26, W27, W28,
+    W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W13, W17, W19, W20, W21, W22, W25, W26, W27, W28,
     W29, W30, W31, W32, W33,
 )  # fmt: skip
 WORKLOADS: dict[str, Workload] = {each.name: each() for each in _ALL}

@@ -97,7 +97,7 @@ class W31(Workload):
     title = "The cost of a collected call"
     measures = (
         "One process calls `collect()` and `enqueue()` of the same function with a list of integers, 1,000 times each, "
-        "in alternating blocks of 25. Each call commits, and PREPARED_ENQUEUES is off, as it is by default. The figure "
+        "in alternating blocks of 25. Each call commits. The figure "
         "is the CPU time of that process and of its session in PostgreSQL."
     )
     prediction = "`collect()` also hashes its group, but its table has fewer indexes, so both cost about the same."
@@ -120,7 +120,6 @@ class W31(Workload):
 
     def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
         with lane.trial(self.name) as trial:
-            trial.variables["DHARA_PREPARED_ENQUEUES"] = "0"
             trial.run("calls", _LENGTHS[part])
             return Outcome(dict(trial.query("SELECT name, seconds * 1e6 FROM bench_timed")))
 

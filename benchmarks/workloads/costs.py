@@ -45,7 +45,7 @@ class W26(Workload):
     title = "The cost of a task"
     measures = (
         "One process enqueues 8,000 tasks that do nothing, 400 each second, while a worker with default settings runs "
-        "them. `PREPARED_ENQUEUES` is off. Then the table is vacuumed and frozen, the tasks are pruned, and the table "
+        "them. Then the table is vacuumed and frozen, the tasks are pruned, and the table "
         "is vacuumed again. A checkpoint separates these four phases, as it does when tasks are kept for hours, so "
         "each phase writes full pages to the WAL. The CPU time is that of all processes of the server. The columns "
         'marked "running" cover only the first phase: enqueue, claim and settle. Sizes are taken before pruning.'
@@ -82,7 +82,6 @@ class W26(Workload):
     def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
         (shape, size), count = _CASES[part], scale.count(_TASKS)
         with lane.trial(f"{self.name} {shape}") as trial:
-            trial.variables["DHARA_PREPARED_ENQUEUES"] = "0"
             with trial.workers(size, 0) as workers:
                 trial.drain(workers, no_progress, lambda: size - trial.number("SELECT count(*) FROM dhara_worker"))
                 before = _checkpoint(trial)

@@ -1,4 +1,4 @@
-"""W1, W5, W10, W18: workers drain a backlog."""
+"""W1, W5, W10: workers drain a backlog."""
 
 from __future__ import annotations
 
@@ -154,39 +154,3 @@ class W10(Workload):
             done = trial.done()
         figures = {"lost": count - started, "repeated": starts - started, "rate": speed}
         return Outcome(figures | ({} if done is None else {"unfinished": count - done}))
-
-
-class W18(Workload):
-    name = "W18"
-    title = "Short functions"
-    measures = "One worker with 1, 5 and 20 slots runs functions that wait 1 ms."
-    prediction = (
-        "With 1 and 5 slots, the slots are busy for 0.9 of the time, because tasks are prefetched. With 20 slots, "
-        "Python limits the rate to 8,000 tasks/s."
-    )
-    predicted = {"busy": 0.9}
-    metrics = (Metric("rate", "tasks/s"), Metric("busy", "slots busy", 2))
-    primary = "rate"
-    targets = tuple(Target(part, "busy", 0.9, says=f"{part}: busy") for part in ("1 slot", "5 slots"))
-    paired = ("rate",)
-    _TASKS_PER_SLOT = 1_500
-
-    def parts(self, scale: Scale) -> tuple[str, ...]:
-        return ("1 slot", "5 slots", "20 slots")
-
-    def takes(self, contender: Contender, part: str) -> bool:
-        return contender.name == US
-
-    def row(self, contender: Contender, part: str) -> str:
-        return part
-
-    def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
-        slots = int(part.split(maxsplit=1)[0])
-        count = scale.count(self._TASKS_PER_SLOT * slots)
-        with lane.trial(self.name) as trial:
-            trial.run("fill", "blink", count)
-            with trial.workers(1, slots) as workers:
-                trial.drain(workers, on_progress, rarely=True)
-            speed = exact_rate(trial.query, count)
-            seconds = trial.number("SELECT extract(epoch FROM avg(finished_at - attempted_at)) FROM dhara_task")
-        return Outcome({"rate": speed, "busy": speed * seconds / slots})

@@ -25,13 +25,20 @@ class W2(Workload):
         Target(US, "p99", 1.0, at_most=True, of=(CELERY,), says="p99 vs. Celery's delay"),
     )
     paired = ("rate", "p50")
-    _CALLS = 3_000
+    _CALLS, _PREPARED = 3_000, "PREPARED_ENQUEUES"
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return ("", self._PREPARED)
 
     def takes(self, contender: Contender, part: str) -> bool:
-        return True
+        return not part or contender.name == US
+
+    def row(self, contender: Contender, part: str) -> str:
+        return f"{contender.name}, {part}" if part else contender.name
 
     def measure(self, lane: Lane, part: str, scale: Scale, on_progress: OnProgress) -> Outcome:
         with lane.trial(self.name) as trial:
+            trial.variables["DHARA_PREPARED_ENQUEUES"] = str(part == self._PREPARED)
             trial.run("single", scale.count(self._CALLS))
             seconds = _calls(trial)
         figures = {f"p{percent}": percentile(seconds, percent) * 1000 for percent in (50, 95, 99)}

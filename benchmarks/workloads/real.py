@@ -67,7 +67,7 @@ _CASES = {
     _CHILDREN: _Case(variables=_FOUR),
     _PREFORK: _Case(CELERY, variables=_FOUR | _EARLY),
     _NEW_CHILDREN: _Case(variables=_FOUR | _UNTUNED),
-    _NEW_PREFORK: _Case(CELERY, variables=_FOUR | _EARLY | _UNTUNED),
+    _NEW_PREFORK: _Case(CELERY, variables=_FOUR | _UNTUNED),
     "celery, prefork": _Case(CELERY, variables=_FOUR),
     "celery, thread pool": _Case(CELERY),
     "bare, 10 threads, CONN_MAX_AGE=0": _Case(LIMIT, loops=1, variables=_TEN_THREADS | _UNTUNED),
@@ -98,9 +98,8 @@ class W19(Workload):
         "a worker's children, they are fresh interpreters, reset their process after each task, and report each "
         "outcome at once. The coroutines with a queue are isolated too, and get their tasks from a thread that only "
         "claims and settles. Rows that name no other contender are django-dhara's, with default threads and "
-        "CONN_MAX_AGE=60 unless they say otherwise. `PREPARED_ENQUEUES` is off. Celery with CONN_MAX_AGE=0 "
-        "acknowledges early, and has no CELERY_DB_REUSE_MAX. The CPU time of the server is PostgreSQL's, and does "
-        "not include Redis."
+        "CONN_MAX_AGE=60 unless they say otherwise. Celery with CONN_MAX_AGE=0 has its default settings. The CPU "
+        "time of the server is PostgreSQL's, and does not include Redis."
     )
     prediction = (
         "The ORM takes most of the time. Four processes reach 0.85 of four bare loops, which is 1.85 x Celery. "
@@ -146,7 +145,7 @@ class W19(Workload):
         # Redis has no templates, so it is filled each time, and with fewer tasks.
         count = _ROWS // 2 if case.contender == CELERY else _ROWS
         with lane.trial(case.workload, _template(lane, case)) as trial:
-            trial.variables |= {"DHARA_PREPARED_ENQUEUES": "0", **case.variables}
+            trial.variables |= case.variables
             if case.contender == CELERY:
                 trial.run("fill", "change", count)
             with _loops(trial, case.loops) if case.loops else trial.workers(1, 0) as workers:

@@ -40,8 +40,9 @@ _EXPIRE = """
         FOR UPDATE SKIP LOCKED))
 """
 #: The tables that are kept for longer than the test runs. They may only gain so many rows per minute: the statistics
-#: one for each worker and function, and the schedule's history one for each slot.
-_ROWS_PER_MINUTE = {"dhara_minute": len(_WORKERS) * 18, "dhara_quarter": 18 / 15, "dhara_slot": 6}
+#: one for each worker, function and queue, and the schedule's history one for each slot. The load has 18 functions,
+#: and one of them uses up to 12 further queues in a minute.
+_ROWS_PER_MINUTE = {"dhara_minute": len(_WORKERS) * (18 + 12), "dhara_quarter": 18 / 15 + 12, "dhara_slot": 6}
 #: The load must insert rows into these tables, and the workers must delete rows from them.
 _PRUNED = ("dhara_task", "dhara_attempt", "dhara_log", "dhara_step", "dhara_link", *_LONG_LIVED)
 #: By the first word of a series' name. Memory is in MB, and tables and indexes are in kB. Memory has an amount

@@ -103,8 +103,7 @@ class W33(Workload):
         "One process makes each call with a small and a large number of items, beside 20,000 finished tasks. The "
         "*floor* is the plainest code that does similar work, such as one UPDATE of the same rows, a plain "
         "`enqueue_many()`, or a plain Django view. A call and its floor take turns. The figures are the median CPU "
-        "time of Python and the server together. Pages are requested without a network. `PREPARED_ENQUEUES` is off, "
-        "and JIT is on."
+        "time of Python and the server together. Pages are requested without a network. JIT is on."
     )
     prediction = "No call costs more for each item with the large input, except for steps with sleeps, which replay."
     predicted: ClassVar[dict[str, float]] = {}

@@ -1,7 +1,7 @@
-"""Celery with Redis: threads, late acknowledgement, no results, and a large prefetch for short tasks.
+"""Celery with Redis, either with its default settings or tuned.
 
-Late acknowledgement is what makes Celery run a task at least once, as the other queues do. It is not Celery's
-default, so two rows of W19 go without it.
+Tuned, it has threads, late acknowledgement, no results, and a large prefetch for short tasks. Late acknowledgement is
+what makes Celery run a task at least once, as the other queues do.
 """
 
 import contextlib
@@ -25,15 +25,19 @@ if harness.WORKLOAD in {"W19", "W28"}:  # Celery looks for Django when the app i
 if harness.WORKLOAD == "W28":
     import heavy_site
 
+#: Whether even the pool and its size are left to Celery.
+HAS_DEFAULT_POOL = sys.argv[1] == "--defaults" and bool(sys.argv.pop(1))
+IS_TUNED = not (HAS_DEFAULT_POOL or harness.WORKLOAD in {"W28", "W29"} or os.environ.get("BENCH_CONN_MAX_AGE") == "0")
+
 app = celery.Celery("benchmark", broker=os.environ["BENCH_REDIS"])
-app.conf.update(
-    task_ignore_result=True,
-    task_acks_late="BENCH_ACKS_EARLY" not in os.environ,
-    worker_prefetch_multiplier=128 if harness.SHORT else 1,
-    worker_hijack_root_logger=False,
-)
-if os.environ.get("BENCH_CONN_MAX_AGE") != "0":  # this keeps connections, whatever Django's settings say
-    app.conf.update(CELERY_DB_REUSE_MAX=1000)
+if IS_TUNED:
+    app.conf.update(
+        task_ignore_result=True,
+        task_acks_late="BENCH_ACKS_EARLY" not in os.environ,
+        worker_prefetch_multiplier=128 if harness.SHORT else 1,
+        worker_hijack_root_logger=False,
+        CELERY_DB_REUSE_MAX=1000,  # this keeps connections, whatever Django's settings say
+    )
 
 
 @app.task(name="noop")
@@ -109,8 +113,8 @@ def worker(slots):
     """Run until SIGTERM."""
     threads = 10 if harness.WORKLOAD in {"W19", "W29"} else 20 if harness.SHORT else slots
     pool = [f"--pool={'prefork' if harness.PROCESSES else 'threads'}", f"--concurrency={harness.PROCESSES or threads}"]
-    quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=WARNING"]
-    app.worker_main(["--quiet", "worker", *pool, *harness.CHILD_FLAGS, *quiet])
+    quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat"] if IS_TUNED else []
+    app.worker_main(["--quiet", "worker", *([] if HAS_DEFAULT_POOL else pool), *harness.CHILD_FLAGS, *quiet])
 
 
 if __name__ == "__main__":

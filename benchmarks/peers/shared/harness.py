@@ -200,7 +200,7 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    functions = ["noop", "sleep", "blink", "stamp", "hold", "serial", "watched", "change", "steps", "collect", "linger"]
+    functions = ["noop", "sleep", "stamp", "hold", "serial", "watched", "change", "steps", "collect", "linger"]
     fill.add_argument("function", choices=functions)
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
