@@ -11,7 +11,7 @@ from django.utils import translation
 from django_dhara.access.stored_call import InvalidEdit
 from django_dhara.api import decision, enqueue, schemas, scope
 from django_dhara.api.access import CORRECT, RETRY, VIEW_TASKS, Caller, Request
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.tasks import find_task_database, log_changes, require_parts, task_not_found
 from django_dhara.api.warnings import later_step_warnings, retry_warnings
@@ -36,10 +36,8 @@ def correct_task(request: Request, task_id: UUID, item: schemas.CorrectedArgumen
         decision.require(caller, locked.row, task_not_found(task_id))
         require_parts(caller, alias, preview_revive(alias, [task_id]))
         _check_function(request, locked.stored.task, caller)
-        try:
+        with as_problem(ValueError, field="from_step"):
             warnings = [] if item.from_step is None else later_step_warnings(alias, task_id, item.from_step)
-        except ValueError as error:
-            raise Problem("invalid", str(error), field="from_step") from None
         _correct(request, locked, item, caller)
         warnings += retry_warnings(alias, [task_id], caller)
     if count := locked.stored.unmatched:

@@ -10,7 +10,7 @@ from ninja import Query
 
 from django_dhara.api import decision, schemas, scope
 from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS, Caller, Request
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.service import endpoint
 from django_dhara.encoding.payload import plain
 from django_dhara.operate import fleet
@@ -93,10 +93,8 @@ def _set_paused(request: Request, name: str, query: schemas.BackendQuery, *, pau
 
 
 def _check_queue_access(name: str, caller: Caller) -> None:
-    try:
+    with as_problem(ValueError, "not-found"):
         check_queue(name, "queue")
-    except ValueError as error:
-        raise Problem("not-found", str(error)) from None
     decision.require(caller, name, _queue_not_found(name))
 
 

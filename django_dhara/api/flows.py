@@ -8,7 +8,7 @@ from uuid import UUID
 
 from django_dhara.api import decision, schemas, scope, tasks
 from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, Request
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
@@ -52,10 +52,8 @@ def _change_flow(request: Request, task_id: UUID, operation: Callable[[Flow], in
     caller = request.auth
     with _open_flow(task_id, caller) as (flow, alias):
         retried_ids = revivable_in_flow(alias, task_id) if operation is Flow.revive else []
-        try:
+        with as_problem(ValueError, "wrong-status"):
             count = operation(flow)
-        except ValueError as error:
-            raise Problem("wrong-status", str(error)) from None
         warnings = retry_warnings(alias, retried_ids, caller, may_repeat=False)  # a flow skips such tasks
     if count:
         target, outcome = f"the flow of {task_id}", f"{count} changed"

@@ -12,7 +12,7 @@ from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
 from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, Request
 from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitOverride, LimitQuery, NewPause
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
@@ -163,10 +163,8 @@ def _function_subject(request: Request, path: str, query: BackendQuery) -> Subje
 
 
 def _pause(item: NewPause, subject: Subject) -> bool:
-    try:
+    with as_problem(ValueError, field="until"):
         return overrides.pause(subject, item.reason or "", item.until)
-    except ValueError as error:
-        raise Problem("invalid", str(error), field="until") from None
 
 
 def _apply_change(request: Request, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:

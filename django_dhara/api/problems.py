@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import psycopg
@@ -100,6 +101,15 @@ class Problem(Exception):
                 "errors": [{"field": field, "message": message} for field, message in self.errors],
             }
         return {**members, **self.more}
+
+
+@contextmanager
+def as_problem(error_class: type[Exception], kind: str = "invalid", *, field: str = "") -> Iterator[None]:
+    """Turn an error of this class into a `Problem` with the same message."""
+    try:
+        yield
+    except error_class as error:
+        raise Problem(kind, str(error), field=field) from None
 
 
 def unavailable_error(detail: str) -> Problem:

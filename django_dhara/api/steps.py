@@ -11,7 +11,7 @@ from django_dhara import models
 from django_dhara.access import steps
 from django_dhara.api import decision, enqueue, schemas, scope, serializers, step_schemas, tasks
 from django_dhara.api.access import RETRY, SEND, SKIP_SLEEP, VIEW_LOGS, VIEW_TASKS, Caller, Request
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.step_schemas import MAX_CALLS, MAX_VALUE_LENGTH
 from django_dhara.api.warnings import later_step_warnings
@@ -101,10 +101,8 @@ def retry_from_step(request: Request, task_id: UUID, item: step_schemas.NamedSte
 
 
 def _change_at_step(verb: Verb, task_id: UUID, name: str, caller: Caller, refusal: str) -> list[str]:
-    try:
+    with as_problem(ValueError, field="name"):
         tally, warnings = tasks.change_task(verb, task_id, caller, step=name)
-    except ValueError as error:
-        raise Problem("invalid", str(error), field="name") from None
     if not tally.changed:
         raise Problem("wrong-status", refusal)
     return warnings
