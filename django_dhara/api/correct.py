@@ -63,7 +63,7 @@ def _lock(alias: str, task_id: UUID, item: schemas.CorrectedArguments) -> Locked
 
 def _check_function(request: Request, task: Any, caller: Caller) -> None:
     """Apply the admin's guards, since a correction can send a redacted value elsewhere, which a new task cannot."""
-    decision.require_function(request, caller, task)
+    decision.require_function(request, task)
     if getattr(task, "unique", None):
         enqueue.check_keys(task, caller, "arguments")
 

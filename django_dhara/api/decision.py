@@ -57,14 +57,14 @@ def require(caller: Caller, subject: Subject, error: Problem) -> None:
         raise error
 
 
-def require_function(request: Request, caller: Caller, task: Any) -> None:
+def require_function(request: Request, task: Any) -> None:
     """Raise `Problem` unless the admin's guards let the caller choose the arguments of this function."""
-    if not may_start(request if caller.is_user else None, task):
+    if not may_start(request if request.auth.is_user else None, task):
         if task.module_path in redaction.mail_functions():
             raise Problem("forbidden", f"{task.module_path} sends hidden emails, and cannot be run by hand.")
         if task.module_path in follower_names():
             raise Problem("forbidden", f"{task.module_path} follows another task, and cannot be run by hand.")
-        if caller.is_user and not may_run(request, None, None):
+        if request.auth.is_user and not may_run(request, None, None):
             raise Problem("forbidden", f"You do not have permission to run {task.module_path} by hand.")
         raise Problem("forbidden", f"ADMIN_FUNCTIONS or may_run() does not allow running {task.module_path} by hand.")
 

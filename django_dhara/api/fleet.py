@@ -76,30 +76,23 @@ def resume_queue(request: Request, name: str, query: Query[schemas.BackendQuery]
 
 def _set_paused(request: Request, name: str, query: schemas.BackendQuery, *, paused: bool) -> schemas.Paused:
     backend, caller = scope.backend(query.backend), request.auth
-    _check_queue_access(name, caller)
+    with as_problem(ValueError, "not-found"):
+        check_queue(name, "queue")
+    not_found = Problem("not-found", f"There is no queue {plain(name)!r}, or you do not have permission to change it.")
+    decision.require(caller, name, not_found)
     try:
         with scope.time_limited_transaction(backend.settings.database):
             set_state = pause if paused else resume
             changed = set_state(name, backend=backend.alias)
     except ValueError as error:
         # The original error lists all of the backend's queues, so hide it from queue-restricted callers.
-        raise _queue_not_found(name) if caller.queues else Problem("not-found", str(error)) from None
+        raise not_found if caller.queues else Problem("not-found", str(error)) from None
     if changed:
         verb_name = "pause" if paused else "resume"
         log_lines.API_QUEUE_CHANGED.log(caller=caller.name, verb=verb_name, queue=name, backend=backend.alias)
     with scope.time_limited_transaction(backend.settings.database):
         is_known = fleet.is_known(backend, name)
     return schemas.Paused(name=name, backend=backend.alias, paused=paused, changed=changed, known=is_known)
-
-
-def _check_queue_access(name: str, caller: Caller) -> None:
-    with as_problem(ValueError, "not-found"):
-        check_queue(name, "queue")
-    decision.require(caller, name, _queue_not_found(name))
-
-
-def _queue_not_found(name: str) -> Problem:
-    return Problem("not-found", f"There is no queue {plain(name)!r}, or you do not have permission to change it.")
 
 
 def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:

@@ -74,15 +74,11 @@ def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
     backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
+    forbidden = Problem("forbidden", "This flow has tasks in queues that this token cannot access.")
     with scope.time_limited_transaction(alias, jit="off"):
-        _check_queues(alias, task_id, caller)
+        decision.require(caller, decision.TaskFlow(alias, task_id), forbidden)
         try:
             yield Flow(task_id, backend=backend), alias
         except TaskResultDoesNotExist:
             raise tasks.task_not_found(task_id) from None
-        _check_queues(alias, task_id, caller)
-
-
-def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
-    error = Problem("forbidden", "This flow has tasks in queues that this token cannot access.")
-    decision.require(caller, decision.TaskFlow(alias, task_id), error)
+        decision.require(caller, decision.TaskFlow(alias, task_id), forbidden)

@@ -22,7 +22,6 @@ from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Override
 from django_dhara.stats import limits as limit_stats
-from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
@@ -152,7 +151,7 @@ def _function_subject(request: Request, path: str, query: BackendQuery) -> Subje
 
     The function must be registered or already paused. This allows resuming a function whose code has been removed.
     """
-    task = registry.known(path) if path in scope.allowed_functions(request.auth) else None
+    task = scope.allowed_functions(request.auth).get(path)
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
     pause_rows = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)

@@ -11,6 +11,7 @@ from django_dhara.api import decision
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
+from django_dhara.compat import DjangoTask
 from django_dhara.conf import project
 from django_dhara.database import sql, tuning
 from django_dhara.encoding.payload import plain
@@ -58,17 +59,16 @@ def time_limited_transaction(alias: str, **settings: str) -> AbstractContextMana
     return tuning.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 
 
-def allowed_functions(caller: Caller) -> list[str]:
-    """Return the dotted paths of all functions whose default queue is accessible to this caller.
+def allowed_functions(caller: Caller) -> dict[str, DjangoTask]:
+    """Return all functions whose default queue is accessible to this caller, by their dotted paths.
 
     Functions in a module that cannot be imported are omitted.
     """
     registry.importable()
-    tasks_by_path = {path: registry.known(path) for _, _, path in registry.loaded()}
-    return sorted(path for path, task in tasks_by_path.items() if task and decision.allows(caller, task.queue_name))
+    tasks = {path: registry.known(path) for path in sorted(path for _, _, path in registry.loaded())}
+    return {path: task for path, task in tasks.items() if task and decision.allows(caller, task.queue_name)}
 
 
 def allowed_function_names(caller: Caller) -> list[str]:
     """Return the paths from `allowed_functions`, plus any aliases under which those functions may be stored."""
-    tasks = map(registry.known, allowed_functions(caller))
-    return [name for task in tasks if task for name in registry.names_of(task)]
+    return [name for task in allowed_functions(caller).values() for name in registry.names_of(task)]

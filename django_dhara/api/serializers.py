@@ -124,10 +124,7 @@ def serialize_task(row: Any, alias: str, caller: Caller) -> schemas.Task:
         parent_id=row.parent_id,
         worker_id=row.worker_id,
         errors=_serialize_runs(row, alias, cut, may_see_logs=may_see_logs),
-        warnings=[
-            schemas.TaskWarning(kind=kind, message=message, at=at)
-            for kind, message, at in logs.display_warnings(row, cut=cut)
-        ],
+        warnings=[schemas.TaskWarning(**each._asdict()) for each in logs.display_warnings(row, cut=cut)],
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
         ],

@@ -70,13 +70,11 @@ def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[sc
     fields that their responses need.
     """
     ids = [UUID(result.id) for result in results if result.state == State.HELD or getattr(result.task, "expires", None)]
-    rows_by_id = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
+    rows_by_id = {}
+    if ids:
+        with scope.time_limited_transaction(alias := scope.backend(results[0].backend).settings.database):
+            rows_by_id = models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(ids)
     return [_serialize_result(result, caller, rows_by_id.get(UUID(result.id))) for result in results]
-
-
-def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
-    with scope.time_limited_transaction(alias):
-        return models.Task.objects.using(alias).defer(*serializers.LARGE_COLUMNS).in_bulk(ids)
 
 
 def _serialize_result(result: TaskResult, caller: Caller, stored_row: models.Task | None) -> schemas.Enqueued:
