@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
@@ -75,7 +75,7 @@ _cache_without_shards = ProbeCache()
 @non_atomic_view
 def livez(request: HttpRequest) -> HttpResponse:
     """Return 200 if this process is running. This view needs no database, session or permission."""
-    return gate.success_response("ok", [])
+    return gate.disable_caching(JsonResponse({"status": "ok", "checks": []}))
 
 
 @csrf_exempt
@@ -95,7 +95,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
     failures = [result.reason for result in results if not result.is_good]
     if failures:
         return gate.problem(503, "Not ready", "; ".join(failures), checks=checks)
-    return gate.success_response("ok", checks)
+    return gate.disable_caching(JsonResponse({"status": "ok", "checks": checks}))
 
 
 def _run_checks(worker_filter: WorkerFilter | None) -> list[CheckResult]:
@@ -119,13 +119,9 @@ def _parse_probe_target(request: HttpRequest) -> WorkerFilter | None:
     """
     if not {"worker", "queue"} & set(request.GET):
         return None
-    worker, queue = (_get_name_parameter(request, parameter) for parameter in ("worker", "queue"))
+    given = {parameter: request.GET.get(parameter, "") for parameter in ("worker", "queue")}
+    worker, queue = (value and check_text(value, name, max_length=MAX_CHARACTERS) for name, value in given.items())
     return WorkerFilter("" if worker in ("1", "true", "any") else worker, queue)
-
-
-def _get_name_parameter(request: HttpRequest, parameter: str) -> str:
-    value = request.GET.get(parameter, "")
-    return value and check_text(value, parameter, max_length=MAX_CHARACTERS)
 
 
 def _time_limited_execute(alias: str) -> sql.Execute:

@@ -7,7 +7,6 @@ networks in the settings.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 from typing import Any
 
@@ -21,6 +20,15 @@ from django_dhara.models import Token
 #: The permission that a logged-in user needs to access `/readyz` and `/metrics`.
 PERMISSION = "dhara.view_worker"
 
+_NO_CREDENTIALS = (
+    "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. You can "
+    "also log in as a user with permission to view workers."
+)
+_LIMITED_TOKEN = (
+    "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
+    "DHARA['OBSERVE_TOKEN']."
+)
+
 
 def deny_unauthorized(request: HttpRequest, *, whole: bool = False) -> HttpResponse | None:
     """Return an error response if the request is not authorized, else None.
@@ -33,13 +41,13 @@ def deny_unauthorized(request: HttpRequest, *, whole: bool = False) -> HttpRespo
         return None
     secret = tokens.get_bearer_secret(request)
     if secret is None:
-        return None if _has_permission(request) else unauthenticated_response()
+        return None if _has_permission(request) else _unauthenticated_response()
     if secret.equals(settings.observe_token):
         return None
     token = _find_read_token(secret)
     if token is None:
-        return unauthenticated_response()
-    return _limited_token_response() if whole and token.queues != [] else None
+        return _unauthenticated_response()
+    return problem(403, "Not allowed", _LIMITED_TOKEN) if whole and token.queues != [] else None
 
 
 def _find_read_token(secret: tokens.Secret) -> Token | None:
@@ -73,24 +81,10 @@ def _has_permission(request: HttpRequest) -> bool:
         return False
 
 
-def unauthenticated_response() -> HttpResponse:
-    """Return the 401 response for a request without valid credentials."""
-    detail = (
-        "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. You can "
-        "also log in as a user with permission to view workers."
-    )
-    response = problem(401, "Not authenticated", detail)
+def _unauthenticated_response() -> HttpResponse:
+    response = problem(401, "Not authenticated", _NO_CREDENTIALS)
     response["WWW-Authenticate"] = 'Bearer realm="django_dhara"'
     return response
-
-
-def _limited_token_response() -> HttpResponse:
-    """Return the 403 response that is sent when the token is valid for only some queues."""
-    detail = (
-        "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
-        "DHARA['OBSERVE_TOKEN']."
-    )
-    return problem(403, "Not allowed", detail)
 
 
 def problem(status: int, title: str, detail: str, **more: Any) -> HttpResponse:
@@ -104,8 +98,3 @@ def disable_caching(response: HttpResponse) -> HttpResponse:
     """Set the header that prevents caches from storing the response."""
     response["Cache-Control"] = "no-store"
     return response
-
-
-def success_response(status: str, findings: Sequence[dict[str, Any]]) -> HttpResponse:
-    """Return the JSON response for a successful health check."""
-    return disable_caching(JsonResponse({"status": status, "checks": list(findings)}))
