@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_dhara.stats import breakers, endings, throttled
 from django_dhara.stats.attention_items import CRITICAL, MAX_LISTED, AttentionItem, Level
@@ -36,10 +36,6 @@ class Page(NamedTuple):
     filters: Callable[[AttentionItem], dict[str, str]] = lambda item: {}
 
 
-def _more_problems(count: int) -> str:
-    return ngettext("%s more problem is not listed.", "%s more problems are not listed.", count)
-
-
 #: All kinds of problems, by id.
 TYPES: dict[str, ProblemType] = {}
 
@@ -59,8 +55,8 @@ class ProblemType:
     describe_end: Callable[[endings.Ended], str]
     #: What to do, unless its sentence says that.
     remedy: StrOrPromise = ""
-    #: Returns the message that counts the items for which the overview has no room.
-    describe_more: Callable[[int], str] = _more_problems
+    #: The message that counts the items for which the overview has no room. Format it with their number.
+    more: StrOrPromise = ngettext_lazy("%s more problem is not listed.", "%s more problems are not listed.")
     #: The id of the kind whose incident it continues, instead of beginning a new one.
     continues: str = ""
     #: The ids of the wider problems in whose favor the overview leaves it out.
@@ -78,7 +74,7 @@ def truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
     yield from items[:MAX_LISTED]
     if (count := len(items) - MAX_LISTED) > 0:
         first_omitted = items[MAX_LISTED]
-        sentence = TYPES[first_omitted.kind].describe_more(count) % count
+        sentence = TYPES[first_omitted.kind].more % count
         yield replace(first_omitted, sentence=sentence, queue="", function="", subject="", search="", number=count)
 
 
@@ -104,19 +100,16 @@ def _tasks(title: StrOrPromise, term: str, *, default: str = "") -> Page:
 # ------------------------------------------------------------------------------------------------------------ workers
 
 
-def _more_backends(count: int) -> str:
-    return ngettext("%s more backend has no worker.", "%s more backends have no worker.", count)
-
-
+_MORE_BACKENDS = ngettext_lazy("%s more backend has no worker.", "%s more backends have no worker.")
 NO_WORKERS = ProblemType(
     "no_workers", CRITICAL, _WORKERS, needs=("waiting", "workers"),
     remedy=gettext_lazy("Start workers. Their log says why they stopped."),
-    describe_end=endings.describe_backend, describe_more=_more_backends,
+    describe_end=endings.describe_backend, more=_MORE_BACKENDS,
 )  # fmt: skip
 NOT_RESCUED = ProblemType(
     "not_rescued", CRITICAL, _WORKERS, needs=("leases",),
     remedy=gettext_lazy("Start a worker without --no-reap."),
-    describe_end=lambda ended: _("No task is waiting to be rescued now."), describe_more=_more_backends,
+    describe_end=lambda ended: _("No task is waiting to be rescued now."), more=_MORE_BACKENDS,
 )  # fmt: skip
 UNHEALTHY = ProblemType(
     "unhealthy", CRITICAL, _WORKERS, needs=("workers",),
@@ -136,14 +129,11 @@ LOST = ProblemType(
 # ------------------------------------------------------------------------------------------------------------- queues
 
 
-def _more_queues(count: int) -> str:
-    return ngettext("%s more queue needs attention.", "%s more queues need attention.", count)
-
-
+_MORE_QUEUES = ngettext_lazy("%s more queue needs attention.", "%s more queues need attention.")
 BEHIND = ProblemType(
     "behind", CRITICAL, _tasks(gettext_lazy("Ready tasks"), "is:ready"),
     needs=("waiting", "workers"), remedy=gettext_lazy("Add workers, or look for slow functions on the queue's page."),
-    describe_end=endings.describe_queue, describe_more=_more_queues, hidden_by=("no_workers",),
+    describe_end=endings.describe_queue, more=_MORE_QUEUES, hidden_by=("no_workers",),
 )  # fmt: skip
 FUNCTION_MISSING = replace(
     BEHIND, id="function_missing", continues="behind",
@@ -151,32 +141,29 @@ FUNCTION_MISSING = replace(
 )  # fmt: skip
 UNSERVED = ProblemType(
     "unserved", CRITICAL, _WORKERS, needs=("waiting", "workers"), remedy=_CHECK_QUEUES,
-    describe_end=endings.describe_queue, describe_more=_more_queues, continues="behind", hidden_by=("no_workers",),
+    describe_end=endings.describe_queue, more=_MORE_QUEUES, continues="behind", hidden_by=("no_workers",),
 )  # fmt: skip
 COLLECTED_OVERDUE = ProblemType(
     "collected_overdue", CRITICAL, _WORKERS, needs=("waiting", "workers"),
     remedy=gettext_lazy("Start a worker, or read the log of the running ones."),
     describe_end=lambda ended: _("No collected value of queue %s is overdue now.") % ended.name,
-    describe_more=_more_queues, hidden_by=("no_workers",),
+    more=_MORE_QUEUES, hidden_by=("no_workers",),
 )  # fmt: skip
 PAUSED = ProblemType(
     "paused", "warning", Page("queue_changelist", gettext_lazy("Queues"), lambda item: {"status": "paused"}),
     needs=("waiting",), remedy=_RESUME,
-    describe_end=lambda ended: _("Queue %s was resumed.") % ended.name, describe_more=_more_queues,
+    describe_end=lambda ended: _("Queue %s was resumed.") % ended.name, more=_MORE_QUEUES,
 )  # fmt: skip
 
 # ------------------------------------------------------------------------------------------------ functions and tasks
 
 
-def _more_functions(count: int) -> str:
-    return ngettext("%s more function is failing.", "%s more functions are failing.", count)
-
-
+_MORE_FUNCTIONS = ngettext_lazy("%s more function is failing.", "%s more functions are failing.")
 _READ_ERRORS = gettext_lazy("Read the errors of its tasks.")
 FAILING = ProblemType(
     "failing", "warning", _tasks(gettext_lazy("Tasks of these runs"), "", default="error:any"),
     needs=("past", RECENT_HISTORY_SECTION, "errors"), remedy=_READ_ERRORS,
-    describe_end=endings.describe_function, describe_more=_more_functions,
+    describe_end=endings.describe_function, more=_MORE_FUNCTIONS,
 )  # fmt: skip
 KEEPS_FAILING = ProblemType(
     "keeps_failing", "warning", _tasks(gettext_lazy("Failed tasks"), "is:failing"),
@@ -206,30 +193,27 @@ RETRIES = ProblemType(
 # --------------------------------------------------------------------------------------------------------- held tasks
 
 
-def _more_held(count: int) -> str:
-    return ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", count)
-
-
+_MORE_HELD = ngettext_lazy("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.")
 _HELD = ("waiting", "limits")
 HELD_UNSERVED = ProblemType(
     "held_unserved", CRITICAL, _WORKERS, needs=(*_HELD, "workers"), remedy=_CHECK_QUEUES,
-    describe_end=endings.describe_queue, describe_more=_more_held,
+    describe_end=endings.describe_queue, more=_MORE_HELD,
 )  # fmt: skip
 LIMIT_UNKNOWN = ProblemType(
     "limit_unknown", "warning", _WORKERS, needs=_HELD,
-    describe_end=endings.describe_held, describe_more=_more_held, hidden_by=("held_unserved",),
+    describe_end=endings.describe_held, more=_MORE_HELD, hidden_by=("held_unserved",),
 )  # fmt: skip
 LINE_BEHIND = ProblemType(
     "line_behind", "warning", _LIMITS, needs=_HELD,
-    describe_end=endings.describe_held, describe_more=_more_held,
+    describe_end=endings.describe_held, more=_MORE_HELD,
     hidden_by=("held_unserved", "limit_unknown", "throttled"),
 )  # fmt: skip
 THROTTLED = ProblemType(
-    "throttled", "warning", _LIMITS, needs=_HELD, describe_end=throttled.describe_end, describe_more=_more_held,
+    "throttled", "warning", _LIMITS, needs=_HELD, describe_end=throttled.describe_end, more=_MORE_HELD,
     remedy=gettext_lazy("Check the quota and status of the service that it calls, and lower its rate if necessary."),
 )  # fmt: skip
 BREAKER_OPEN = ProblemType(
-    "breaker_open", CRITICAL, _LIMITS, needs=_HELD, describe_end=breakers.describe_end, describe_more=_more_held,
+    "breaker_open", CRITICAL, _LIMITS, needs=_HELD, describe_end=breakers.describe_end, more=_MORE_HELD,
     remedy=gettext_lazy("Check the service. The tasks resume by themselves once a probe succeeds."),
 )  # fmt: skip
 BREAKER_FLAPPING = replace(BREAKER_OPEN, id="breaker_flapping", continues="breaker_open")
@@ -240,34 +224,29 @@ KEYS_FAILING = replace(
 )  # fmt: skip
 LIMIT_PAUSED = ProblemType(
     "limit_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
-    describe_end=lambda ended: _("%s is no longer paused.") % ended.name, describe_more=_more_held,
+    describe_end=lambda ended: _("%s is no longer paused.") % ended.name, more=_MORE_HELD,
 )  # fmt: skip
 PAUSE_FORGOTTEN = replace(LIMIT_PAUSED, id="pause_forgotten", level="warning", continues="limit_paused")
 KEYS_PAUSED = ProblemType(
     "keys_paused", "notice", _LIMITS, needs=_HELD, remedy=_RESUME,
-    describe_end=lambda ended: _("No key of %s is paused now.") % ended.name, describe_more=_more_held,
+    describe_end=lambda ended: _("No key of %s is paused now.") % ended.name, more=_MORE_HELD,
     hidden_by=("limit_paused", "pause_forgotten"),
 )  # fmt: skip
 # A task that has died of an expected error blocks its flow too, but it is not on the page of dead letters.
 UPSTREAM_DEAD = ProblemType(
     "upstream_dead", "warning", _tasks(_DEAD_TASKS, "state:dead"), needs=_HELD,
-    describe_end=lambda ended: _("Dead tasks of %s no longer block any flow.") % ended.name, describe_more=_more_held,
+    describe_end=lambda ended: _("Dead tasks of %s no longer block any flow.") % ended.name, more=_MORE_HELD,
 )  # fmt: skip
 
 # ----------------------------------------------------------------------------------------------- schedules and topics
 
 
-def _more_schedules(count: int) -> str:
-    return ngettext(
-        "%s more function has schedules that need attention.",
-        "%s more functions have schedules that need attention.",
-        count,
-    )
-
-
+_MORE_SCHEDULES = ngettext_lazy(
+    "%s more function has schedules that need attention.", "%s more functions have schedules that need attention."
+)
 SCHEDULE_LATE = ProblemType(
     "schedule_late", CRITICAL, _SCHEDULES, needs=("schedules", "workers"),
-    describe_end=endings.describe_schedules, describe_more=_more_schedules,
+    describe_end=endings.describe_schedules, more=_MORE_SCHEDULES,
 )  # fmt: skip
 SCHEDULE_SKIPPING = replace(SCHEDULE_LATE, id="schedule_skipping", level="warning", needs=("schedules",))
 SCHEDULE_DEAD = replace(
@@ -278,9 +257,7 @@ UNHEARD = ProblemType(
     "unheard", "notice", Page("event_changelist", gettext_lazy("Events"), lambda item: {"q": item.subject}),
     needs=("schedules",),
     describe_end=lambda ended: _("Topic %s no longer gets events that have no subscriber.") % ended.name,
-    describe_more=lambda count: ngettext(
-        "%s more topic has no subscriber.", "%s more topics have no subscriber.", count
-    ),
+    more=ngettext_lazy("%s more topic has no subscriber.", "%s more topics have no subscriber."),
 )  # fmt: skip
 
 # ------------------------------------------------------------------------------------------------------- the database
@@ -289,7 +266,5 @@ SNAPSHOT = ProblemType(
     "snapshot", "warning", None, needs=("holders",),
     remedy=gettext_lazy("End the transaction, or drop the replication slot if it is not needed."),
     describe_end=lambda ended: _("The old snapshot was released (%s).") % ended.name,
-    describe_more=lambda count: ngettext(
-        "%s more old snapshot is being held.", "%s more old snapshots are being held.", count
-    ),
+    more=ngettext_lazy("%s more old snapshot is being held.", "%s more old snapshots are being held."),
 )  # fmt: skip

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
-from typing import Literal
 
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import ngettext, ngettext_lazy
 
 from django_dhara.humanize import format_number, isolate_name
 from django_dhara.operate import fleet
@@ -50,13 +49,13 @@ def describe_unhealthy(names: list[str]) -> AttentionItem:
 
 
 def check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
-    for kind, get_message in _MISSING_WORKER_MESSAGES.items():
+    for kind, template in _MISSING_WORKER_MESSAGES.items():
         missing_workers = [worker for worker in facts.workers or () if worker.status == kind]
         if not missing_workers:
             continue
         missing_workers.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
         worker_list = join_names([_worker_label(worker, facts) for worker in missing_workers[:4]])
-        message = get_message(len(missing_workers)) % {"number": len(missing_workers), "named": worker_list}
+        message = template % {"number": len(missing_workers), "named": worker_list}
         since = min(worker.heartbeat_at for worker in missing_workers)
         details = {"host": missing_workers[0].host, "workers": [str(worker.id) for worker in missing_workers]}
         yield catalog.TYPES[kind].item(message, since, number=len(missing_workers), details=details)
@@ -70,16 +69,16 @@ def _worker_label(worker: WorkerInfo, facts: Facts) -> str:
 
 
 #: The messages for workers that stopped sending heartbeats without shutting down.
-_MISSING_WORKER_MESSAGES: dict[Literal["late", "lost"], Callable[[int], str]] = {
-    "late": lambda number: ngettext(
+_MISSING_WORKER_MESSAGES = {
+    "late": ngettext_lazy(
         "%(number)s worker is late and has sent no heartbeat for longer than its lease: %(named)s.",
         "%(number)s workers are late and have sent no heartbeat for longer than their lease: %(named)s.",
-        number,
+        "number",
     ),
-    "lost": lambda number: ngettext(
+    "lost": ngettext_lazy(
         "%(number)s worker is lost: it was killed or lost its connection (%(named)s).",
         "%(number)s workers are lost: they were killed or lost their connection (%(named)s).",
-        number,
+        "number",
     ),
 }
 
