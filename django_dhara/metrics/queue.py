@@ -152,8 +152,7 @@ class Scrape:
     def _collect_workers(self, backend: DharaBackend) -> None:
         workers = current.workers(backend.settings.database, backend.alias)
         for status in ("alive", "draining", "late", "lost"):
-            matching_workers = [worker for worker in workers if worker.status == status]
-            self._values["dhara_workers"][backend.alias, status] = len(matching_workers)
+            self._values["dhara_workers"][backend.alias, status] = sum(worker.status == status for worker in workers)
         live_workers = [worker for worker in workers if worker.lives]
         self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in live_workers)
         self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in live_workers)
