@@ -99,10 +99,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
 
 
 def _run_checks(worker_filter: WorkerFilter | None) -> list[CheckResult]:
-    """Run the checks, or return their cached results.
-
-    Without a worker filter, shards are left out. A load balancer would otherwise drop the whole site for one of them.
-    """
+    """Without a worker filter, shards are left out. A load balancer would otherwise drop the site for one of them."""
     cache, backends = _cache, health.get_valid_backends()
     if worker_filter is None and all_shards():
         cache, backends = _cache_without_shards, [backend for backend in backends if backend.alias not in all_shards()]
@@ -125,7 +122,6 @@ def _parse_probe_target(request: HttpRequest) -> WorkerFilter | None:
 
 
 def _time_limited_execute(alias: str) -> sql.Execute:
-    """Return a function that runs statements on the request's connection, with a time limit for each."""
 
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with tuning.time_limit(alias, STATEMENT_SECONDS):

@@ -117,10 +117,7 @@ def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
 
 
 def _parse_names(column: Any) -> tuple[str, ...]:
-    """Return the list of names in a JSON column.
-
-    If the value is not a list, return a placeholder that matches no scope or queue, so the token grants no access.
-    """
+    """Return the names in a JSON list. For any other value, return one that matches no scope or queue."""
     return tuple(map(str, column)) if isinstance(column, list) else (",",)
 
 

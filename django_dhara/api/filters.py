@@ -63,7 +63,6 @@ def _search_terms(
 
 
 def _exact_term(field: str, *texts: str) -> Term:
-    """Return a search term that matches any of these values exactly."""
     return Term(field, tuple(Value(text, exact=True) for text in texts))
 
 

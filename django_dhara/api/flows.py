@@ -65,10 +65,7 @@ def _change_flow(request: Request, task_id: UUID, operation: Callable[[Flow], in
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
-    """Yield a flow and the alias of its database, inside a transaction.
-
-    The transaction is rolled back if the flow has tasks in a queue that the caller may not use.
-    """
+    """Yield a flow and its database in a transaction. Roll back unless the caller may use all its queues."""
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
     backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)

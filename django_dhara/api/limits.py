@@ -147,10 +147,7 @@ def _limit_not_found(name: str) -> Problem:
 
 
 def _function_subject(request: Request, path: str, query: BackendQuery) -> Subject:
-    """Return the `Subject` to pause or resume for a function.
-
-    The function must be registered or already paused. This allows resuming a function whose code has been removed.
-    """
+    """The function must be registered or already paused, so that it can be resumed after its code is removed."""
     task = scope.allowed_functions(request.auth).get(path)
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database

@@ -170,17 +170,13 @@ def _report_unexpected_error(request: HttpRequest) -> Problem:
 
 
 def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
-    """Convert pydantic's validation errors to a `Problem` that lists each invalid field."""
     field_errors = [(_field_path(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
     field, message = field_errors[0]
     return Problem("invalid", f"{field}: {message}" if field else message, errors=field_errors)
 
 
 def _field_path(loc: Iterable[Any]) -> str:
-    """Format the location of a pydantic error as a field path.
-
-    Leading parts, such as "body" and the name of the view's parameter, are removed.
-    """
+    """Format the location of a pydantic error, without "body" and the name of the view's parameter."""
     source, *parts = loc
     if source == "body":
         parts = parts[1:]

@@ -73,10 +73,7 @@ def _common_fields(row: models.Task, caller: Caller, secrets: Secrets) -> dict[s
 
 
 def _visible_reason(row: models.Task, caller: Caller) -> str | None:
-    """Return the task's `reason` field.
-
-    For callers who are restricted to certain queues, details about the task's dependencies are omitted.
-    """
+    """A caller who is restricted to certain queues gets no details about the task's dependencies."""
     if caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
     reason = reasons.visible_reason(row)

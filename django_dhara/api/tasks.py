@@ -64,11 +64,7 @@ def enqueue_tasks(request: Request, bulk: schemas.NewTasks) -> Status[schemas.En
 
 
 def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
-    """Serialize the results of enqueuing tasks.
-
-    Tasks that are held or have an expiry time are reloaded from the database, because `TaskResult` lacks some of the
-    fields that their responses need.
-    """
+    """Tasks that are held or expire are reloaded, because `TaskResult` lacks some fields of their responses."""
     ids = [UUID(result.id) for result in results if result.state == State.HELD or getattr(result.task, "expires", None)]
     rows_by_id = {}
     if ids:

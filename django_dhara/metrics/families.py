@@ -159,7 +159,6 @@ def _cumulative_buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]
 
 
 def _format_bound(bound: float) -> str:
-    """Format a bucket's upper bound the way Prometheus does."""
     return str(floatToGoString(bound))  # type: ignore[no-untyped-call]
 
 

@@ -392,10 +392,7 @@ def _apply_change(
 
 
 def _count_unchanged(execute: Execute, tally: ChangeResult, applies: str, parameters: Mapping[str, Any]) -> None:
-    """Count the tasks that were not changed as missing, busy or refused.
-
-    A task counts as busy if it was eligible for the change but was skipped, which means that its row was locked.
-    """
+    """A task counts as busy if the change applies to it, because only a lock can have kept it unchanged."""
     statement = f"SELECT id, {applies} FROM dhara_task WHERE id = ANY (%(id)s::uuid[])"
     is_locked: dict[UUID, bool] = dict(execute(statement, parameters))
     tally.missing = len(set(parameters["id"]) - set(is_locked))

@@ -162,10 +162,7 @@ GROUP BY function ORDER BY function
 
 
 def _count_blocked_by_dead(execute: Execute, backend: str) -> list[HeldProblem]:
-    """Count the tasks that depend directly on a dead task, grouped by the dead task's function.
-
-    Tasks further down the flow are not counted.
-    """
+    """Count the tasks that depend directly on a dead task, grouped by the dead task's function."""
     rows = execute(_BLOCKED_BY_DEAD, {"backend": backend})
     return [HeldProblem("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
 

@@ -42,10 +42,7 @@ def percentile(histogram: Mapping[int, int], share: float) -> float | None:
 
 
 def _interpolate(number: int, fraction: float) -> float:
-    """Return the duration that is `fraction` of the way through a bucket.
-
-    The first bucket starts at 0, and the last one has no upper bound.
-    """
+    """The first bucket starts at 0, and the last one has no upper bound."""
     if number == 0:
         return upper_bound(0) * fraction
     lower = upper_bound(number - 1)
