@@ -36,6 +36,7 @@ class Page(NamedTuple):
     filters: Callable[[AttentionItem], dict[str, str]] = lambda item: {}
 
 
+_MORE_PROBLEMS = ngettext_lazy("%s more problem is not listed.", "%s more problems are not listed.")
 #: All kinds of problems, by id.
 TYPES: dict[str, ProblemType] = {}
 
@@ -56,7 +57,7 @@ class ProblemType:
     #: What to do, unless its sentence says that.
     remedy: StrOrPromise = ""
     #: The message that counts the items for which the overview has no room. Format it with their number.
-    more: StrOrPromise = ngettext_lazy("%s more problem is not listed.", "%s more problems are not listed.")
+    more: StrOrPromise = _MORE_PROBLEMS
     #: The id of the kind whose incident it continues, instead of beginning a new one.
     continues: str = ""
     #: The ids of the wider problems in whose favor the overview leaves it out.
@@ -99,7 +100,6 @@ def _tasks(title: StrOrPromise, term: str, *, default: str = "") -> Page:
 
 # ------------------------------------------------------------------------------------------------------------ workers
 
-
 _MORE_BACKENDS = ngettext_lazy("%s more backend has no worker.", "%s more backends have no worker.")
 NO_WORKERS = ProblemType(
     "no_workers", CRITICAL, _WORKERS, needs=("waiting", "workers"),
@@ -128,7 +128,6 @@ LOST = ProblemType(
 
 # ------------------------------------------------------------------------------------------------------------- queues
 
-
 _MORE_QUEUES = ngettext_lazy("%s more queue needs attention.", "%s more queues need attention.")
 BEHIND = ProblemType(
     "behind", CRITICAL, _tasks(gettext_lazy("Ready tasks"), "is:ready"),
@@ -156,7 +155,6 @@ PAUSED = ProblemType(
 )  # fmt: skip
 
 # ------------------------------------------------------------------------------------------------ functions and tasks
-
 
 _MORE_FUNCTIONS = ngettext_lazy("%s more function is failing.", "%s more functions are failing.")
 _READ_ERRORS = gettext_lazy("Read the errors of its tasks.")
@@ -191,7 +189,6 @@ RETRIES = ProblemType(
 )  # fmt: skip
 
 # --------------------------------------------------------------------------------------------------------- held tasks
-
 
 _MORE_HELD = ngettext_lazy("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.")
 _HELD = ("waiting", "limits")
@@ -239,7 +236,6 @@ UPSTREAM_DEAD = ProblemType(
 )  # fmt: skip
 
 # ----------------------------------------------------------------------------------------------- schedules and topics
-
 
 _MORE_SCHEDULES = ngettext_lazy(
     "%s more function has schedules that need attention.", "%s more functions have schedules that need attention."
