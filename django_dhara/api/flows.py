@@ -8,7 +8,7 @@ from uuid import UUID
 
 from django_dhara.api import decision, schemas, scope, tasks
 from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, Request
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.service import endpoint
 from django_dhara.api.warnings import retry_warnings
 from django_dhara.compat import TaskResultDoesNotExist
@@ -52,10 +52,8 @@ def _change_flow(request: Request, task_id: UUID, operation: Callable[[Flow], in
     caller = request.auth
     with _open_flow(task_id, caller) as (flow, alias):
         retried_ids = revivable_in_flow(alias, task_id) if operation is Flow.revive else []
-        try:
+        with as_problem(ValueError, "wrong-status"):
             count = operation(flow)
-        except ValueError as error:
-            raise Problem("wrong-status", str(error)) from None
         warnings = retry_warnings(alias, retried_ids, caller, may_repeat=False)  # a flow skips such tasks
     if count:
         target, outcome = f"the flow of {task_id}", f"{count} changed"
@@ -67,24 +65,17 @@ def _change_flow(request: Request, task_id: UUID, operation: Callable[[Flow], in
 
 @contextmanager
 def _open_flow(task_id: UUID, caller: Caller) -> Iterator[tuple[Flow, str]]:
-    """Yield a flow and the alias of its database, inside a transaction.
-
-    The transaction is rolled back if the flow has tasks in a queue that the caller may not use.
-    """
+    """Yield a flow and its database in a transaction. Roll back unless the caller may use all its queues."""
     alias = tasks.find_task_database(task_id, caller)
     # `Flow` uses the backend only to find the database, so any backend on that database will do.
     backend = next((backend.alias for backend in scope.backends() if backend.settings.database == alias), None)
     if backend is None:
         raise tasks.task_not_found(task_id)
+    forbidden = Problem("forbidden", "This flow has tasks in queues that this token cannot access.")
     with scope.time_limited_transaction(alias, jit="off"):
-        _check_queues(alias, task_id, caller)
+        decision.require(caller, decision.TaskFlow(alias, task_id), forbidden)
         try:
             yield Flow(task_id, backend=backend), alias
         except TaskResultDoesNotExist:
             raise tasks.task_not_found(task_id) from None
-        _check_queues(alias, task_id, caller)
-
-
-def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
-    error = Problem("forbidden", "This flow has tasks in queues that this token cannot access.")
-    decision.require(caller, decision.TaskFlow(alias, task_id), error)
+        decision.require(caller, decision.TaskFlow(alias, task_id), forbidden)

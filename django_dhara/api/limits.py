@@ -12,7 +12,7 @@ from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
 from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, Request
 from django_dhara.api.limit_schemas import LimitChanged, LimitDetailQuery, LimitOverride, LimitQuery, NewPause
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, as_problem
 from django_dhara.api.schemas import BackendQuery
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
@@ -22,7 +22,6 @@ from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Override
 from django_dhara.stats import limits as limit_stats
-from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
@@ -148,11 +147,8 @@ def _limit_not_found(name: str) -> Problem:
 
 
 def _function_subject(request: Request, path: str, query: BackendQuery) -> Subject:
-    """Return the `Subject` to pause or resume for a function.
-
-    The function must be registered or already paused. This allows resuming a function whose code has been removed.
-    """
-    task = registry.known(path) if path in scope.allowed_functions(request.auth) else None
+    """The function must be registered or already paused, so that it can be resumed after its code is removed."""
+    task = scope.allowed_functions(request.auth).get(path)
     backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
     pause_rows = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
@@ -163,10 +159,8 @@ def _function_subject(request: Request, path: str, query: BackendQuery) -> Subje
 
 
 def _pause(item: NewPause, subject: Subject) -> bool:
-    try:
+    with as_problem(ValueError, field="until"):
         return overrides.pause(subject, item.reason or "", item.until)
-    except ValueError as error:
-        raise Problem("invalid", str(error), field="until") from None
 
 
 def _apply_change(request: Request, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:

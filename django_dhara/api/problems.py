@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import psycopg
@@ -102,6 +103,15 @@ class Problem(Exception):
         return {**members, **self.more}
 
 
+@contextmanager
+def as_problem(error_class: type[Exception], kind: str = "invalid", *, field: str = "") -> Iterator[None]:
+    """Turn an error of this class into a `Problem` with the same message."""
+    try:
+        yield
+    except error_class as error:
+        raise Problem(kind, str(error), field=field) from None
+
+
 def unavailable_error(detail: str) -> Problem:
     return Problem("unavailable", detail, headers={"Retry-After": str(RETRY_SECONDS)})
 
@@ -160,17 +170,13 @@ def _report_unexpected_error(request: HttpRequest) -> Problem:
 
 
 def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
-    """Convert pydantic's validation errors to a `Problem` that lists each invalid field."""
     field_errors = [(_field_path(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
     field, message = field_errors[0]
     return Problem("invalid", f"{field}: {message}" if field else message, errors=field_errors)
 
 
 def _field_path(loc: Iterable[Any]) -> str:
-    """Format the location of a pydantic error as a field path.
-
-    Leading parts, such as "body" and the name of the view's parameter, are removed.
-    """
+    """Format the location of a pydantic error, without "body" and the name of the view's parameter."""
     source, *parts = loc
     if source == "body":
         parts = parts[1:]

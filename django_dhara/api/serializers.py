@@ -73,10 +73,7 @@ def _common_fields(row: models.Task, caller: Caller, secrets: Secrets) -> dict[s
 
 
 def _visible_reason(row: models.Task, caller: Caller) -> str | None:
-    """Return the task's `reason` field.
-
-    For callers who are restricted to certain queues, details about the task's dependencies are omitted.
-    """
+    """A caller who is restricted to certain queues gets no details about the task's dependencies."""
     if caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "A task that this task depended on was canceled or deleted."
     reason = reasons.visible_reason(row)
@@ -124,10 +121,7 @@ def serialize_task(row: Any, alias: str, caller: Caller) -> schemas.Task:
         parent_id=row.parent_id,
         worker_id=row.worker_id,
         errors=_serialize_runs(row, alias, cut, may_see_logs=may_see_logs),
-        warnings=[
-            schemas.TaskWarning(kind=kind, message=message, at=at)
-            for kind, message, at in logs.display_warnings(row, cut=cut)
-        ],
+        warnings=[schemas.TaskWarning(**each._asdict()) for each in logs.display_warnings(row, cut=cut)],
         corrections=[
             schemas.Correction(**each._asdict()) for each in corrections.read_corrections(alias, row.id, options)
         ],
