@@ -97,7 +97,7 @@ def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(run
     take(MAX_ENDINGS - 1)
     take(1010)
     gather_all(runs)
-    seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._get_active_runs()
+    seen = Renewer({"memory": runs._lease_backup._file})._get_active_runs()
     assert sorted(seen) == sorted(run.key for run in runs.runs)
 
 

@@ -45,33 +45,43 @@ class LeaseBackup:
     """Shares the worker's started runs with the backup process, and keeps that process running.
 
     Args:
-        options: the worker's options.
         waker: the `Waker` whose pipe receives a byte for each OS signal. The backup process is only started if the
             waker handles signals.
-        size: the maximum number of runs that have started and are not settled.
+        size: the maximum number of runs that have started and are not settled. Further ones are not shared.
     """
 
     def __init__(self, options: Options, waker: Waker, size: int) -> None:
         self._options, self._waker, self._size = options, waker, size
-        self._shared_runs: SharedRuns | None = None
+        #: The shared memory, which holds the time of the last loop iteration and the runs in progress, and its file.
+        self._memory: mmap | None = None
+        self._file = -1
+        self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
+        self._offsets: dict[Run, int] = {}
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline: Lifeline | None = None
         self._start_at = 0.0
 
     def add(self, run: Run) -> None:
         """Share a run with the backup process when its function starts. Safe to call from any thread."""
-        if self._shared_runs is not None:
-            self._shared_runs.add(run)
+        if self._memory is None:
+            return
+        try:
+            offset = self._offsets[run] = self._free.popleft()
+        except IndexError:
+            return
+        timeout_at = (run.started or monotonic()) + run.timeout
+        ROW.pack_into(self._memory, offset, run.claim.id.bytes, run.claim.lease, timeout_at)
 
     def drop(self, run: Run) -> None:
         """Remove a run that is settled, or whose lease is lost."""
-        if self._shared_runs is not None:
-            self._shared_runs.drop(run)
+        if self._memory is not None and (offset := self._offsets.pop(run, None)) is not None:
+            ROW.pack_into(self._memory, offset, b"", 0, 0.0)
+            self._free.append(offset)
 
     def record_iteration(self) -> None:
         """Record that the control loop is running."""
-        if self._shared_runs is not None:
-            self._shared_runs.record_iteration(monotonic())
+        if self._memory is not None:
+            LOOP_TIMESTAMP.pack_into(self._memory, 0, monotonic())
 
     def start(self) -> None:
         """Start the backup process unless it is running. This is checked at most once every `RESTART_SECONDS`."""
@@ -82,18 +92,21 @@ class LeaseBackup:
                 self._start_process()
 
     def close(self) -> None:
-        """Stop the backup process."""
+        """Stop the backup process. The memory stays mapped, because threads that still run may write to it."""
         self._stop_process()
         self._start_at = float("inf")
-        if self._shared_runs is not None:
-            self._shared_runs.close()
+        if self._memory is not None:
+            os.close(self._file)
 
     def _start_process(self) -> None:
         self._stop_process()
         try:
-            if self._shared_runs is None:
-                self._shared_runs = SharedRuns(self._size)
-            self._process = self._spawn_process(self._shared_runs.file)
+            if self._memory is None:
+                self._file = _create_memory_file()
+                os.ftruncate(self._file, LOOP_TIMESTAMP.size + self._size * ROW.size)
+                self._memory = mmap(self._file, 0)
+                self.record_iteration()
+            self._process = self._spawn_process(self._file)
             self._lifeline = Lifeline(self._process.pid)
         except OSError as error:  # out of memory, file descriptors or processes
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)
@@ -141,43 +154,6 @@ class LeaseBackup:
             "lease": options.lease_seconds,
             "deadline": options.deadline_seconds,
         }
-
-
-class SharedRuns:
-    """Memory shared with the backup process. It holds the time of the last loop iteration and the runs in progress.
-
-    Args:
-        size: the maximum number of runs. Any further runs are not shared with the backup process.
-    """
-
-    def __init__(self, size: int) -> None:
-        self.file = _create_memory_file()
-        os.ftruncate(self.file, LOOP_TIMESTAMP.size + size * ROW.size)
-        self._memory = mmap(self.file, 0)
-        self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
-        self._offsets: dict[Run, int] = {}
-        self.record_iteration(monotonic())
-
-    def record_iteration(self, now: float) -> None:
-        LOOP_TIMESTAMP.pack_into(self._memory, 0, now)
-
-    def add(self, run: Run) -> None:
-        try:
-            offset = self._offsets[run] = self._free.popleft()
-        except IndexError:
-            return
-        timeout_at = (run.started or monotonic()) + run.timeout
-        ROW.pack_into(self._memory, offset, run.claim.id.bytes, run.claim.lease, timeout_at)
-
-    def drop(self, run: Run) -> None:
-        offset = self._offsets.pop(run, None)
-        if offset is not None:
-            ROW.pack_into(self._memory, offset, b"", 0, 0.0)
-            self._free.append(offset)
-
-    def close(self) -> None:
-        """Close the file. The memory stays mapped, because threads that are still running may write to it."""
-        os.close(self.file)
 
 
 def _create_memory_file() -> int:
