@@ -14,7 +14,6 @@ from contextlib import AbstractContextManager, nullcontext
 from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
-from typing import NamedTuple
 
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
@@ -29,16 +28,6 @@ Job = Callable[[Execute], Iterable[WriteResult]]
 SESSION_RETRY_SECONDS = 5.0
 #: The thread accepts two jobs, the current one and the next, so that it never has to wait for the control loop.
 MAX_JOBS = 2
-
-
-class JobResult(NamedTuple):
-    """The results of a job (`answers`), and the error that ended the job, if any.
-
-    If there are no results and no error, the thread could not open a session for the job.
-    """
-
-    answers: list[WriteResult]
-    error: BaseException | None
 
 
 class SettleThread:
@@ -61,7 +50,7 @@ class SettleThread:
         self.session, self._wake, self._fail, self._redirect_logs = session, wake, fail, redirect_logs
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._thread: Thread | None = None
-        self._done: deque[JobResult] = deque()
+        self._done: deque[tuple[list[WriteResult], BaseException | None]] = deque()
         self._without_session_until = 0.0
         self._pending = 0
 
@@ -82,8 +71,11 @@ class SettleThread:
         if self._thread is None:
             self._thread = start_thread("dhara-settle", self._run_thread, self._fail)
 
-    def take(self) -> JobResult:
-        """Remove and return the oldest finished job."""
+    def take(self) -> tuple[list[WriteResult], BaseException | None]:
+        """Remove the oldest finished job, and return its results and the error that ended it, if any.
+
+        If there are no results and no error, the thread could not open a session for the job.
+        """
         self._pending -= 1
         return self._done.popleft()
 
@@ -95,20 +87,17 @@ class SettleThread:
 
     def _run_thread(self) -> None:
         with self._redirect_logs():
-            self._run_jobs()
+            while (job := self._jobs.get()) is not None:
+                results: list[WriteResult] = []
+                failure: BaseException | None = None
+                try:
+                    if self._try_open_session():
+                        results.extend(job(self.session.execute))
+                except BaseException as error:  # noqa: BLE001  # the control loop handles it
+                    failure = error
+                self._done.append((results, failure))
+                self._wake()
         self.session.close()
-
-    def _run_jobs(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            results: list[WriteResult] = []
-            failure: BaseException | None = None
-            try:
-                if self._try_open_session():
-                    results.extend(job(self.session.execute))
-            except BaseException as error:  # noqa: BLE001  # the control loop handles it
-                failure = error
-            self._done.append(JobResult(results, failure))
-            self._wake()
 
     def _try_open_session(self) -> bool:
         try:
