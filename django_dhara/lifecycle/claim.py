@@ -217,21 +217,13 @@ def claim(
     return result if limit else result._replace(view=view)
 
 
-class DueTask(NamedTuple):
-    """A summary of a task that is ready to run, for display purposes."""
-
-    id: UUID
-    function: str
-    queue: str
-
-
 def get_due_tasks(
     execute: Execute, alias: str, wanted: QueueSelection, *, limit: int, unknown: Collection[str] = ()
-) -> list[DueTask]:
-    """Return the tasks that a claim would select if none were locked, without changing rows or waiting for locks."""
+) -> Sequence[tuple[UUID, str, str]]:
+    """Return the id, function and queue of the tasks that a claim would select if none were locked. It locks none."""
     statement = _build_due_statement(alias, has_queue_list=bool(wanted.queues))
     terms = ClaimSettings(UUID(int=0), 0.0, suspects=limit)  # nothing is assigned to this worker
-    return [DueTask(*row) for row in execute(statement, _build_parameters(wanted, terms, unknown, FULL_SCAN, limit))]
+    return execute(statement, _build_parameters(wanted, terms, unknown, FULL_SCAN, limit))
 
 
 def _build_parameters(
@@ -493,7 +485,6 @@ def _build_claim_statement(alias: str, *, has_queue_list: bool, with_contents: b
 
 @cache
 def _build_due_statement(alias: str, *, has_queue_list: bool) -> str:
-    """Build the statement for `get_due_tasks`, which selects the same tasks as a claim but locks nothing."""
     return _DUE.format(**_build_sql_fragments(_ready_queryset(), alias, has_queue_list=has_queue_list))
 
 

@@ -136,7 +136,7 @@ class Worker:
         self._create_sessions()
         self._create_task_path(max_tasks, starter)
         self._create_monitors()
-        self._burst = Burst(options, wanted, self._runs, self._claims, self.fail) if burst else None
+        self._burst = Burst(options.database, self._runs, self._claims, self.fail) if burst else None
 
     def _create_sessions(self) -> None:
         """Create the three database sessions, and the guard that checks whose database they reach."""

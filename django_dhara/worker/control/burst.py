@@ -6,10 +6,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import QueueSelection
-from django_dhara.lifecycle.claim import DueTask, get_due_tasks
+from django_dhara.lifecycle.claim import get_due_tasks
 
 if TYPE_CHECKING:
     from django_dhara.run.threads.executors import FailCallback
@@ -32,20 +30,11 @@ class Burst:
     locked.
 
     Args:
-        wanted: the queues that the worker serves.
         fail: called with an error message if due tasks stay locked for too long.
     """
 
-    def __init__(
-        self,
-        options: Options,
-        wanted: QueueSelection,
-        claimed: ClaimedRuns,
-        coordinator: ClaimCoordinator,
-        fail: FailCallback,
-    ) -> None:
-        self._alias, self._queues, self._fail = options.database, wanted, fail
-        self._runs, self._coordinator = claimed, coordinator
+    def __init__(self, alias: str, runs: ClaimedRuns, coordinator: ClaimCoordinator, fail: FailCallback) -> None:
+        self._alias, self._runs, self._coordinator, self._fail = alias, runs, coordinator, fail
         coordinator.limit_claimer.waits_for_probes = False
         self.is_over = False
         self._deadline = inf
@@ -60,20 +49,15 @@ class Burst:
             return False
         if not self._coordinator.check_exhausted(MAX_WAIT_SECONDS):
             return False
+        unknown = self._runs.demand(None).left_out
         due_tasks = get_due_tasks(
-            execute, self._alias, self._queues, limit=MAX_LISTED_TASKS, unknown=self._runs.demand(None).left_out
+            execute, self._alias, self._coordinator.wanted, limit=MAX_LISTED_TASKS, unknown=unknown
         )
         self.is_over = not due_tasks
         self._deadline = min(self._deadline, monotonic() + MAX_WAIT_SECONDS)
         if due_tasks and monotonic() >= self._deadline:
-            self._fail(
-                f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: "
-                f"{_format_tasks(due_tasks)}"
-            )
+            listed = ", ".join(f"{id_} ({function})" for id_, function, _queue in due_tasks)
+            more = " and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else ""
+            self._fail(f"ready tasks have been locked by other transactions for {MAX_WAIT_SECONDS:g} s: {listed}{more}")
         self._coordinator.scope.reset()
         return bool(due_tasks)
-
-
-def _format_tasks(due_tasks: list[DueTask]) -> str:
-    task_list = ", ".join(f"{task.id} ({task.function})" for task in due_tasks)
-    return f"{task_list} and possibly more" if len(due_tasks) == MAX_LISTED_TASKS else task_list
