@@ -172,17 +172,13 @@ class Worker:
             may_start=may_start,
         )
         self._releaser = Releaser(self.id, options, self._claims, self._recorder, self.run_on_signal_thread)
-        self._settler = Settler(
-            self.id, self._runs, self._reports, self._recorder, self._settle_thread, options, releaser=self._releaser
-        )
-        self._leases = Leases(
-            self.id, self._runs, options, on_lost=self._settler.on_lost, register=self.registration.register
-        )
+        self._settler = Settler(self._runs, self._reports, self._recorder, self._settle_thread, self._releaser)
+        self._leases = Leases(self._runs, on_lost=self._settler.on_lost, register=self.registration.register)
 
     def _create_monitors(self) -> None:
         """Create the parts that write the statistics, reconnect, and check that functions can use the database."""
         options, name = self.options, self.registration.name
-        self._summary = Summary(type(self.backend), name, self._recorder, self._settler.count, self._runs)
+        self._summary = Summary(name, self._recorder, self._settler.count, self._runs)
         self._connector = Connector(
             self._session, self.registration, options, self._on_reconnected, self._guard.allows_work
         )

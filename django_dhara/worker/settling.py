@@ -19,13 +19,11 @@ from logging import INFO
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
-from uuid import UUID
 
 import psycopg
 
 from django_dhara import lifecycle
 from django_dhara.compat import task_finished
-from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle import Ending, RescuedTask, SettleResult
@@ -76,18 +74,11 @@ class Settler:
     """
 
     def __init__(
-        self,
-        worker: UUID,
-        runs: ClaimedRuns,
-        reports: Reports,
-        recorder: Recorder,
-        settle_thread: SettleThread,
-        options: Options,
-        *,
-        releaser: Releaser,
+        self, runs: ClaimedRuns, reports: Reports, recorder: Recorder, settle_thread: SettleThread, releaser: Releaser
     ) -> None:
-        self._worker, self._runs, self._reports, self._recorder = worker, runs, reports, recorder
+        self._runs, self._reports, self._recorder = runs, reports, recorder
         self._settle_thread, self._releaser = settle_thread, releaser
+        self._worker, _, _, options = runs.origin
         self._max_interrupted = options.max_interrupted
         self.failures = LastingFailures(options.report_after_failures, recorder, runs.run_on_signal_thread)
         self.breakers = BreakerTracker(runs, recorder, releaser.rescued)

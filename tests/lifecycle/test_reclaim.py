@@ -152,7 +152,7 @@ def worker():
         closing(Waker()) as waker,
         closing(ClaimedRuns(WORKER, backend, options, Reports(waker.wake), waker=waker, fail=pytest.fail)) as runs,
     ):
-        yield runs, Leases(WORKER, runs, options, on_lost=pytest.fail, register=pytest.fail)
+        yield runs, Leases(runs, on_lost=pytest.fail, register=pytest.fail)
 
 
 def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessions, worker):

@@ -21,8 +21,10 @@ def a_run_at_risk(**columns):
 
 def leases_of(*runs, on_lost=pytest.fail, **options):
     options = replace(task_backends["default"].settings, **options)
-    table = Mock(runs=runs, endings={}, renewed=partial(ClaimedRuns.renewed, None))
-    return leases.Leases(WORKER, table, options, on_lost=on_lost, register=Mock())
+    table = Mock(
+        origin=(WORKER, None, "default", options), runs=runs, endings={}, renewed=partial(ClaimedRuns.renewed, None)
+    )
+    return leases.Leases(table, on_lost=on_lost, register=Mock())
 
 
 def test_after_an_outage_only_renewed_leases_are_extended_and_no_longer_at_risk(db, monkeypatch):

@@ -30,7 +30,7 @@ def ended(execute):
             runs.take(claim(execute, task, WORKER), inf)
             until(lambda: runs.collect_ended_runs() or runs.endings)
             [run] = runs.endings
-            yield task, run, reports, Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings, releaser=Mock())
+            yield task, run, reports, Settler(runs, reports, Mock(), Mock(), releaser=Mock())
 
 
 def settle_until_completed(settler, execute, task):

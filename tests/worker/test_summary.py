@@ -25,8 +25,8 @@ def test_a_summary_counts_the_runs_since_the_previous_one_and_is_not_logged_with
         closing(Waker()) as waker,
         closing(ClaimedRuns(WORKER, backend, backend.settings, reports, waker=waker, fail=pytest.fail)) as runs,
     ):
-        settler = Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings, releaser=Mock())
-        summary = Summary(type(backend), "w", Mock(), settler.count, Mock())
+        settler = Settler(runs, reports, Mock(), Mock(), releaser=Mock())
+        summary = Summary("w", Mock(), settler.count, Mock(origin=runs.origin))
         for numbers in ([1, "not a number", 2], [], [3]):
             for number in numbers:
                 task = a_task(payload={"args": [1, number], "kwargs": {}}, run_at=ago(3600))  # ahead of the retry
@@ -47,7 +47,7 @@ def test_a_hand_back_is_counted_only_if_it_ends_the_task(execute, is_canceled):
         closing(Waker()) as waker,
         closing(ClaimedRuns(WORKER, backend, backend.settings, reports, waker=waker, fail=pytest.fail)) as runs,
     ):
-        settler = Settler(WORKER, runs, reports, Mock(), Mock(), backend.settings, releaser=Mock())
+        settler = Settler(runs, reports, Mock(), Mock(), releaser=Mock())
         runs.take(claim(execute, a_task(function="tests.app.tasks.not_deployed_yet"), WORKER), inf)
         Task.objects.update(cancel_requested_at=ago(0) if is_canceled else None)
         until(lambda: runs.collect_ended_runs() or runs.endings)

@@ -38,20 +38,13 @@ class Summary:
     Args:
         recorder: accumulates the statistics of settled runs.
         count: returns how many runs were settled since the last call, and how many of them failed.
-        runs: the worker's `ClaimedRuns`, which is used to send the summary signal on the signal thread.
     """
 
     def __init__(
-        self,
-        backend: type,
-        worker: str,
-        recorder: Recorder,
-        count: Callable[[], tuple[int, int]],
-        runs: ClaimedRuns,
+        self, worker: str, recorder: Recorder, count: Callable[[], tuple[int, int]], runs: ClaimedRuns
     ) -> None:
-        self._backend, self._worker, self._recorder = backend, worker, recorder
-        self._floods, self._signal_thread = runs.floods, runs.dispatcher.signal_thread
-        self._count, self._run_on_signal_thread = count, runs.run_on_signal_thread
+        self._worker, self._recorder, self._count, self._runs = worker, recorder, count, runs
+        _, self._backend, _, _ = runs.origin
         #: When to write next, by the monotonic clock.
         self.due_at = monotonic() + STATS_SECONDS
         self._summary_at = monotonic() + SUMMARY_SECONDS
@@ -71,7 +64,7 @@ class Summary:
         settled_count, failed_count = self._count()
         if settled_count:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled_count, failed=failed_count)
-        self._signal_thread.submit_record(partial(self._floods.report_counts, is_final=is_final))
-        self._run_on_signal_thread(
+        self._runs.dispatcher.signal_thread.submit_record(partial(self._runs.floods.report_counts, is_final=is_final))
+        self._runs.run_on_signal_thread(
             *announcements.summary_signals(self._backend, self._worker, settled_count, failed_count)
         )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_dhara import lifecycle
-from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
@@ -34,16 +33,10 @@ class Leases:
     """
 
     def __init__(
-        self,
-        worker: UUID,
-        runs: ClaimedRuns,
-        options: Options,
-        *,
-        on_lost: Callable[[Run], None],
-        register: Callable[[Execute], None],
+        self, runs: ClaimedRuns, *, on_lost: Callable[[Run], None], register: Callable[[Execute], None]
     ) -> None:
-        self._worker, self._runs, self._options = worker, runs, options
-        self._on_lost, self._register = on_lost, register
+        self._runs, self._on_lost, self._register = runs, on_lost, register
+        self._worker, _, _, self._options = runs.origin
         self._batch_size = BatchSize(MAX_RENEWAL_BATCH)
         #: When to check again, by the monotonic clock.
         self.due_at = 0.0
