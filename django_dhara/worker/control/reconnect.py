@@ -40,7 +40,7 @@ class Connector:
         worker: registration.Registration,
         options: Options,
         on_connected: Callable[[], None],
-        may_work: Callable[[], bool] = lambda: True,
+        may_work: Callable[[], bool],
     ) -> None:
         self._session, self._registration, self._options, self._on_connected = session, worker, options, on_connected
         self._may_work = may_work
@@ -51,8 +51,8 @@ class Connector:
         self.is_registered = False
         self._logged_outage = self._logged_migrations = False
 
-    def ensure_connected(self) -> bool:
-        """Return whether the worker is connected, after trying to connect if an attempt is due.
+    def ensure_connected(self) -> None:
+        """Try to connect, if the session is closed and an attempt is due.
 
         Raises:
             Disconnected: connecting failed, or the row or the leases could not be written.
@@ -60,43 +60,42 @@ class Connector:
         """
         if self._session.is_open:
             self.seen_at = monotonic()
-            return True
+            return
         if monotonic() < self.due_at:
-            return False
+            return
         # After an outage, reapers give workers one lease period to reconnect, so the pause must be shorter than that.
         self._pause = min(self._pause * 2, RECONNECT_SECONDS, self._options.lease_seconds / 4)
         self.due_at = monotonic() + self._pause * jitter.uniform(0.5, 1.0)
         self._session.open()
         try:
-            return self._restore()
+            if self.is_registered or self._prepare_first_connection():
+                self._restore()
+            else:
+                self._session.close()
         except (Busy, psycopg.Error) as error:
             # The worker has not recovered until its row and leases are written. The next attempt starts over.
             raise Disconnected(one_line(error)) from error
 
-    def _restore(self) -> bool:
-        if not self.is_registered:
-            self._refuse_false_declaration()
-            self._refuse_citus_tables()
-            if not self._is_migrated():
-                return False
-            if not self._may_work():
-                self._session.close()
-                return False
-            self._registration.warn_about_unknown_queues(self._session.execute)
-            if self._session.is_private:
-                self._registration.warn_about_async_connections(self._session.execute)
+    def _prepare_first_connection(self) -> bool:
+        """Check the database and log warnings about it. Return False if the worker has to wait."""
+        self._refuse_false_declaration()
+        self._refuse_citus_tables()
+        if not (self._is_migrated() and self._may_work()):
+            return False
+        self._registration.warn_about_unknown_queues(self._session.execute)
+        if self._session.is_private:
+            self._registration.warn_about_async_connections(self._session.execute)
+        return True
+
+    def _restore(self) -> None:
         self._registration.register(self._session.execute)
-        self._follow_primary()
+        primary = self._session.identify_server()
+        if failover.follow(self._options.database, primary):
+            log_lines.DATABASE_MOVED.log(worker=self._registration.name, host=primary.host, port=primary.address[1])
         self._on_connected()
         if self._logged_outage:
             log_lines.DATABASE_BACK.log(worker=self._registration.name)
         self.is_registered, self._logged_outage, self._pause = True, False, CONNECT_SECONDS
-        return True
-
-    def _follow_primary(self) -> None:
-        primary = self._session.identify_server()
-        if failover.follow(self._options.database, primary):
-            log_lines.DATABASE_MOVED.log(worker=self._registration.name, host=primary.host, port=primary.address[1])
 
     def _refuse_false_declaration(self) -> None:
         """The setting must be corrected, because the probes of other processes might not notice the sharing."""
@@ -114,15 +113,11 @@ class Connector:
             )
 
     def _is_migrated(self) -> bool:
-        missing_migrations = schema.missing_migrations(self._session.execute)
-        if missing_migrations:
-            self._session.close()
-            if not self._logged_migrations:
-                log_lines.MIGRATIONS_MISSING.log(
-                    worker=self._registration.name, migrations=", ".join(missing_migrations)
-                )
+        missing = schema.missing_migrations(self._session.execute)
+        if missing and not self._logged_migrations:
+            log_lines.MIGRATIONS_MISSING.log(worker=self._registration.name, migrations=", ".join(missing))
             self._logged_migrations = True
-        return not missing_migrations
+        return not missing
 
     def lost(self, error: Disconnected) -> None:
         """Close the session and log the lost connection.
