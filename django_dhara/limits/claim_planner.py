@@ -160,6 +160,7 @@ class LimitClaimer:
         self._wakes_at, self._checks_newest_first, self._owes_scan = 0.0, self._scan_seconds > SLOW_SECONDS, True
 
     def expect_waiting_tasks(self) -> None:
+        """Start scanning. Call this when a task is known to be blocked by a limit or a pause."""
         self.has_waiting_tasks = True
         self.wake()
 

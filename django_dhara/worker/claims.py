@@ -111,10 +111,6 @@ class ClaimCoordinator:
         self.scope.expect_new_tasks()
         self.limit_claimer.expect_new_tasks()
 
-    def expect_held_tasks(self) -> None:
-        """Start scanning for held tasks. Call this when a task is known to be blocked by a limit or a pause."""
-        self.limit_claimer.expect_waiting_tasks()
-
     def pause(self, seconds: float) -> None:
         """Delay the next claim by `seconds`."""
         self._claim_at = self._paused_until = monotonic() + seconds
@@ -149,7 +145,7 @@ class ClaimCoordinator:
         if claim.probes:
             self.limit_claimer.free(f"{PROBE_SHARE}\n")
         if state is State.HELD:
-            self.expect_held_tasks()
+            self.limit_claimer.expect_waiting_tasks()
         elif state is State.PENDING:  # it may be due before the next poll, and only a claim finds that out
             self.wake()
 

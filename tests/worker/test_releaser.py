@@ -47,7 +47,7 @@ def test_the_sweep_starts_a_scan_only_for_newly_found_limited_tasks(
         Task.objects.update(state=state)
     coordinator.limit_claimer.has_waiting_tasks = is_known
     releaser._sweep(here)
-    assert coordinator.expect_held_tasks.called == starts_scan
+    assert coordinator.limit_claimer.expect_waiting_tasks.called == starts_scan
 
 
 def test_a_claim_without_links_only_clears_the_tasks_that_ended_before_it(releaser, coordinator):

@@ -67,16 +67,13 @@ class Commands:
             id_, response = self._incoming.popleft()
             if self._deadlines.pop(id_, None) is not None:
                 self._responses[id_] = json.dumps(response)
-        self._expire_unanswered()
-        if responses := dict(self._responses):
-            execute(_WRITE_RESPONSES, {"id": list(responses), "answer": list(responses.values())})
-            self._responses.clear()
-
-    def _expire_unanswered(self) -> None:
         now = monotonic()
         for id_ in [id_ for id_, deadline in self._deadlines.items() if deadline < now]:
             del self._deadlines[id_]
             self._responses[id_] = json.dumps(stacks.SILENT)
+        if self._responses:
+            execute(_WRITE_RESPONSES, {"id": list(self._responses), "answer": list(self._responses.values())})
+            self._responses.clear()
 
     def _handle(self, command: WorkerCommand) -> None:
         """Execute one command. The row may hold arbitrary data, so a malformed command must not crash the worker."""
@@ -90,7 +87,10 @@ class Commands:
     def _dispatch(self, command: WorkerCommand) -> Any:
         match command.verb:
             case Command.Verb.CANCEL:
-                return self._cancel(command.argument)
+                if (run := self._find_run(command.argument)) is None:
+                    return "not running here"
+                self._runs.cancel(run)
+                return _CANCEL_DELIVERED
             case Command.Verb.DRAIN:
                 self._stop()
                 return "draining"
@@ -100,13 +100,6 @@ class Commands:
 
     def _find_run(self, argument: Any) -> Any:
         return self._runs.find(UUID(argument["task"]), int(argument["lease"]))
-
-    def _cancel(self, argument: Any) -> str:
-        run = self._find_run(argument)
-        if run is None:
-            return "not running here"
-        self._runs.cancel(run)
-        return _CANCEL_DELIVERED
 
     def _collect_stacks(self, command: WorkerCommand) -> Any:
         """Collect the stacks of all threads or, if the argument specifies a task and a lease, the stack of that run."""

@@ -56,7 +56,7 @@ class Drain:
             )
             self._deadline = monotonic() + self._seconds
             runs.drain()
-        if runs.is_busy and self._is_past_deadline:
+        if runs.is_busy and self._deadline is not None and (self.signals > 1 or monotonic() >= self._deadline):
             self._end_runs(runs)
 
     def _end_runs(self, runs: ClaimedRuns) -> None:
@@ -67,10 +67,6 @@ class Drain:
             runs.interrupt()
         elif monotonic() - self._interrupted_at >= seconds:
             runs.release()
-
-    @property
-    def _is_past_deadline(self) -> bool:
-        return self._deadline is not None and (self.signals > 1 or monotonic() >= self._deadline)
 
     def write(self, execute: Execute) -> None:
         """Mark the worker's row as draining, unless that was already done."""

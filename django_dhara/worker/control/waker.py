@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from math import inf
 from selectors import EVENT_READ, DefaultSelector
 from time import monotonic
-from types import FrameType
 from typing import Any
 
 from django_dhara.worker.control.stop_signals import StopSignals
@@ -83,15 +82,9 @@ class Waker:
             return
 
         handle = (stop_signals or StopSignals()).handler(handler)
-
-        def ignore(number: int, frame: FrameType | None) -> None:
-            """A signal handler that intentionally does nothing.
-
-            The lease backup process sends a signal to check that the worker is alive. Once a handler is installed,
-            Python writes a byte to the pipe for each signal, and that byte is the response.
-            """
-
-        handlers: dict[int, Any] = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: ignore}
+        # The lease backup process sends a signal to check that the worker is alive. Once a handler is installed, even
+        # one that does nothing, Python writes a byte to the pipe for each signal, and that byte is the response.
+        handlers = {signal.SIGTERM: handle, signal.SIGINT: handle, lease_backup_process.SIGNAL: lambda *_: None}
         previous_handlers = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         # Python retries select() after a signal, so each signal must also write a byte to the pipe to wake the loop.
         wakeup_fd = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)

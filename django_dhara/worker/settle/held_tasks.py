@@ -176,7 +176,7 @@ class Releaser:
         self._advance.suspended.update(receivers)
         held_count = hold_again(execute, self._backend, limit=BATCH) if has_pending_limited else 0
         if held_count or (has_limited and not self._coordinator.limit_claimer.has_waiting_tasks):
-            self._coordinator.expect_held_tasks()
+            self._coordinator.limit_claimer.expect_waiting_tasks()
         expired_tasks = expire(execute, self._backend, limit=BATCH) if has_overdue else []
         self._advance.ended.update(task.id for task in expired_tasks)
         self._announce_decisions(execute, expired_tasks)
@@ -212,7 +212,7 @@ class Releaser:
         for task in canceled_tasks:
             self._recorder.add(Event(task.backend, task.queue, task.function, "canceled"))
         if any(task.state == State.HELD for task in decided):
-            self._coordinator.expect_held_tasks()
+            self._coordinator.limit_claimer.expect_waiting_tasks()
         if decided:
             self._coordinator.wake()
         self._to_wake |= {(task.backend, task.queue) for task in decided if not task.reason}
