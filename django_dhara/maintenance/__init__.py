@@ -6,7 +6,7 @@
     scheduler.py     enqueues the tasks of schedules
     collector.py     turns collected calls into tasks
     pruner.py        deletes old tasks and records
-    retention.py     plans the pruner's scans, and erases tasks
+    retention.py     erases the data of tasks that have the `erase` option
     memory_limit.py  drains a worker that uses too much memory
 
 Any number of processes may run them at once: each statement locks the rows that it processes and skips rows that are

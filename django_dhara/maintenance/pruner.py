@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from math import inf
 from time import monotonic
 from uuid import UUID
 
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, can_use_table
 from django_dhara.durations import jitter
-from django_dhara.maintenance.retention import Scan, ScanPlanner
+from django_dhara.pruning import old_tasks, prune_cursor, retention
 from django_dhara.pruning.cleanup import LOGS, STEPS, Orphans
 from django_dhara.pruning.remove import RemovalResult
 from django_dhara.states import State
@@ -18,6 +19,10 @@ from django_dhara.stats import aggregates
 from django_dhara.stats.rollup import roll_up
 from django_dhara.unique import keys as unique_keys
 from django_dhara.worker.service import Service
+
+#: One scan of the pruner, as a pair: a function that prunes one batch, and the `since` value for its first call. The
+#: function takes `execute`, `limit` and `since`.
+Scan = tuple[Callable[..., RemovalResult], float]
 
 
 class Pruner(Service):
@@ -53,7 +58,7 @@ class Pruner(Service):
         """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
         deadline = monotonic() + self.FINISH_SECONDS
         for task_job in self._task_jobs:
-            task_job.planner.grace_seconds = 0.0
+            task_job.grace_seconds = 0.0
         jitter.shuffle(self._unfinished)
         while self._unfinished:
             self._unfinished = [
@@ -66,6 +71,9 @@ class TaskPruningJob:
 
     Tasks that other tasks still need cannot be deleted, and stay at the front of the index. To avoid rereading them in
     every batch, each batch begins where the previous one ended.
+
+    Args:
+        is_worker: False for the `dhara_prune` command, which allows no grace period for callers of `wait()`.
     """
 
     #: In a line of subtasks, each task is needed until the one before it is deleted, so a scan finds only the first.
@@ -75,7 +83,13 @@ class TaskPruningJob:
     def __init__(
         self, alias: str, backend: str, options: Options, state: State, seconds: float, *, is_worker: bool = False
     ) -> None:
-        self.planner = ScanPlanner(alias, backend, options, state, seconds, is_worker=is_worker)
+        self._backend, self._state, self._seconds = backend, state, seconds
+        self.grace_seconds = retention.GRACE_SECONDS if is_worker else 0.0
+        ages = {"older_than": seconds, "keyed_older_than": options.retain_keyed_seconds}
+        self._sections = retention.keep_sections(backend, state, **ages)
+        self._prune: Callable[..., RemovalResult] = partial(
+            old_tasks.prune_batch, alias=alias, backend=backend, state=state, **ages
+        )
         #: The scans that have not finished yet in this round of pruning.
         self._scans: list[Scan] = []
         #: How many tasks have been deleted and discarded so far.
@@ -87,7 +101,7 @@ class TaskPruningJob:
         """Prune one batch. Returns `Pruner.BATCH` if there may be more, and 0 at the end of a round."""
         if self._freed:
             return self._follow_lines(execute)
-        self._scans = self._scans or self.planner.plan(execute)
+        self._scans = self._scans or self._plan(execute)
         if not self._scans:
             return Pruner.BATCH
         prune_next, since = self._scans[0]
@@ -98,6 +112,36 @@ class TaskPruningJob:
         self._scans[:1] = [(prune_next, result.last_ended)] if has_more else []
         return Pruner.BATCH if self._scans or self._freed else 0
 
+    def _plan(self, execute: Execute) -> list[Scan]:
+        """Return the scans for the next round of pruning.
+
+        An empty list means that the pruner's cursor was advanced. The caller should then call this method again.
+        """
+        scans: list[Scan] = [
+            (partial(retention.prune_batch, section=section), -inf)
+            for section in self._sections_after_grace()
+            if retention.has_tasks(execute, section)
+        ]
+        if not scans:
+            return [(self._prune, -inf)]
+        cursor = prune_cursor.read(execute, self._backend, self._state)
+        if prune_cursor.advance(execute, self._backend, self._state, cursor, older_than=self._seconds):
+            return []
+        if cursor.left_behind:
+            scans.append((partial(self._prune, among=cursor.left_behind), -inf))
+        return [*scans, (self._prune, cursor.passed_until)]
+
+    def prune_among(self, execute: Execute, ids: list[str]) -> Iterator[RemovalResult]:
+        """Prune those of these tasks that a round of scans would prune."""
+        by_keep = [partial(retention.prune_batch, section=section) for section in self._sections_after_grace()]
+        for prune in (self._prune, *by_keep):
+            yield (result := prune(execute, limit=len(ids), among=ids))
+            if result.found == len(ids):
+                return
+
+    def _sections_after_grace(self) -> list[retention.Section]:
+        return [section._replace(older_than=max(section.older_than, self.grace_seconds)) for section in self._sections]
+
     def _follow_lines(self, execute: Execute) -> int:
         count = 0
         for _ in range(self.LINE_STEPS):
@@ -107,7 +151,7 @@ class TaskPruningJob:
             count += len(freed)
             for state, job in self.peers.items():
                 ids = [str(id_) for id_, ended_as in freed if ended_as == state]
-                for result in job.planner.prune_among(execute, ids) if ids else ():
+                for result in job.prune_among(execute, ids) if ids else ():
                     self._record(result, job)
         return Pruner.BATCH if self._scans or self._freed else 0
 
