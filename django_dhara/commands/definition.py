@@ -46,7 +46,8 @@ def command(
         InvalidTask: an option is not valid. This exception is defined by Django.
     """
     _check_declaration(command_name, options)
-    declaration = Declaration(command_name, _to_words(args), takes_arguments)
+    words = tuple(str(word) for arg in args for word in (arg if isinstance(arg, list | tuple) else [arg]))
+    declaration = Declaration(command_name, words, takes_arguments)
     function, caller = _build_function(declaration), sys._getframe(1)  # noqa: SLF001 - a documented function
     # Give the function a unique dotted path. The registry compares paths to detect two different functions that use the
     # same task name.
@@ -95,10 +96,6 @@ def _check_declaration(command_name: object, options: Iterable[str]) -> None:
                 "options of @task, except takes_context. Write the options of the command as on the command line, "
                 'such as "--days=30".'
             )
-
-
-def _to_words(args: tuple[object, ...]) -> tuple[str, ...]:
-    return tuple(str(word) for arg in args for word in (arg if isinstance(arg, list | tuple) else [arg]))
 
 
 def _build_function(declaration: Declaration) -> Callable[..., str]:

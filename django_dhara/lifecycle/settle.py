@@ -298,16 +298,14 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     Raises:
         LeaseLost: the run has lost its lease. The caller must roll back.
     """
-    complete = _complete_one if _has_plain_result(ending.outcome) else _lock_and_settle
+    outcome = ending.outcome
+    is_plain = isinstance(outcome, Completed) and not outcome.warning and not outcome.type_note
+    complete = _complete_one if is_plain else _lock_and_settle
     if not complete(execute, worker, ending):
         raise LeaseLost(
             f"task {ending.id} no longer belongs to this run (lease {ending.lease}); its work is rolled back"
         )
     return State.COMPLETED
-
-
-def _has_plain_result(outcome: Outcome) -> bool:
-    return isinstance(outcome, Completed) and not outcome.warning and not outcome.type_note
 
 
 def _complete_one(execute: Execute, worker: UUID, ending: Ending) -> bool:

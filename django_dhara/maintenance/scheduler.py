@@ -84,9 +84,9 @@ class Scheduler(Service):
         alias = self._backend.alias
         schedules = tick.due_schedules(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known_schedules = [schedule for schedule in schedules if registry.known(schedule.function) is not None]
-        self._import_functions(
-            {schedule.function for schedule in schedules} - {schedule.function for schedule in known_schedules}
-        )
+        paths = {schedule.function for schedule in schedules} - {schedule.function for schedule in known_schedules}
+        self._unknown |= paths
+        self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
         current_schedules = renames.exclude_renamed(execute, alias, known_schedules)
         ready_schedules = self._get_ready_schedules(current_schedules)
         started_tasks, has_advanced = tick.start_due_slots(execute, alias, self._options, now, ready_schedules)
@@ -113,11 +113,6 @@ class Scheduler(Service):
                 self._limit_keys[schedule] = None
                 self._run_on_signal_thread(partial(_compute_limit_keys, self._limit_keys, task, schedule))
         return ready_schedules
-
-    def _import_functions(self, paths: set[str]) -> None:
-        """Try to import functions that are not registered yet, to find out whether this worker can run them."""
-        self._unknown |= paths
-        self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
 
 
 def _compute_limit_keys(limit_keys: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:

@@ -112,7 +112,8 @@ class ClaimedRuns:
         self._unknown = UnknownFunctions()
         #: How many runs may have a slot while the worker is at a connection limit; see `Prober`.
         self.limit: int | None = None
-        self._lease_backup = LeaseBackup(options, waker, max_held_runs(options))
+        max_held_runs = options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
+        self._lease_backup = LeaseBackup(options, waker, max_held_runs)
         self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail, starter)
 
     def phase_of(self, run: Run) -> Phase:
@@ -471,8 +472,3 @@ def _interruption(run: Run) -> Outcome:
     if run.settled is not None and run.outcome is not None:
         return run.outcome
     return HandedBack() if run.started is None else execution.interrupt(run)
-
-
-def max_held_runs(options: Options) -> int:
-    """Return the maximum number of runs that a worker can hold: slots, prefetched tasks and unwritten outcomes."""
-    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
