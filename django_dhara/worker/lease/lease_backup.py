@@ -55,7 +55,7 @@ class LeaseBackup:
         #: The shared memory, which holds the time of the last loop iteration and the runs in progress, and its file.
         self._memory: mmap | None = None
         self._file = -1
-        self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
+        self._free: deque[int] = deque()
         self._offsets: dict[Run, int] = {}
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline: Lifeline | None = None
@@ -102,29 +102,38 @@ class LeaseBackup:
         self._stop_process()
         try:
             if self._memory is None:
-                self._file = _create_memory_file()
-                os.ftruncate(self._file, LOOP_TIMESTAMP.size + self._size * ROW.size)
-                self._memory = mmap(self._file, 0)
-                self.record_iteration()
-            self._process = self._spawn_process(self._file)
+                self._create_memory()
+            self._process = self._spawn_process()
             self._lifeline = Lifeline(self._process.pid)
         except OSError as error:  # out of memory, file descriptors or processes
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)
 
-    def _spawn_process(self, file: int) -> subprocess.Popen[bytes]:
+    def _create_memory(self) -> None:
+        if hasattr(os, "memfd_create"):
+            self._file = os.memfd_create("dhara")
+        else:
+            with tempfile.TemporaryFile() as file:
+                self._file = os.dup(file.fileno())
+        length = LOOP_TIMESTAMP.size + self._size * ROW.size
+        os.ftruncate(self._file, length)
+        self._free = deque(range(LOOP_TIMESTAMP.size, length, ROW.size))
+        self._memory = mmap(self._file, 0)
+        self.record_iteration()
+
+    def _spawn_process(self) -> subprocess.Popen[bytes]:
         # The new process inherits the blocked signals, so they cannot kill it before its `main()` ignores them.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, lease_backup_process.STOP_SIGNALS)
         try:
             process = subprocess.Popen(  # noqa: S603 - runs the current Python interpreter
                 [sys.executable, "-I", "-S", lease_backup_process.__file__],
                 env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE or ""},
-                pass_fds=[self._waker.reader, file],
+                pass_fds=[self._waker.reader, self._file],
                 stdin=subprocess.PIPE,
             )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         assert process.stdin is not None
-        process.stdin.write(json.dumps(self._get_process_settings(file)).encode() + b"\n")
+        process.stdin.write(json.dumps(self._get_process_settings()).encode() + b"\n")
         process.stdin.flush()
         return process
 
@@ -138,11 +147,11 @@ class LeaseBackup:
         if self._lifeline is not None:
             self._lifeline.release()
 
-    def _get_process_settings(self, file: int) -> dict[str, Any]:
+    def _get_process_settings(self) -> dict[str, Any]:
         """Return the backup process's settings. They are sent through a pipe, because they contain a password."""
         options = self._options
         return {
-            "memory": file,
+            "memory": self._file,
             "answers": self._waker.reader,
             "worker": os.getpid(),
             "path": [*map(str, sys.path)],
@@ -154,10 +163,3 @@ class LeaseBackup:
             "lease": options.lease_seconds,
             "deadline": options.deadline_seconds,
         }
-
-
-def _create_memory_file() -> int:
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("dhara")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
