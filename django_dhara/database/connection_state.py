@@ -226,7 +226,6 @@ class ConnectionState:
 
 
 def state_of(connection: Any) -> ConnectionState:
-    """Return the state of a Django connection."""
     try:
         state: ConnectionState = connection.dhara_state
     except AttributeError:

@@ -60,7 +60,6 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
     Args:
         database: the alias whose connection has just committed; it sends the notification.
         alias: the alias of the task backend.
-        queues: the names of the queues.
         prepare: whether to use a prepared statement; see `prepared.py`.
         only_task: the task's id, if the transaction enqueued only one task.
     """

@@ -96,7 +96,6 @@ class Session:
     """A database connection that can be reopened after it is lost.
 
     Args:
-        alias: the database alias.
         name: the session's application_name in `pg_stat_activity`.
         deadline_seconds: the time limit for each statement.
         dsn: a connection string to use instead of the settings in DATABASES.

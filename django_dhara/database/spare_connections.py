@@ -119,7 +119,6 @@ def use_from_start(connection: Any) -> None:
 
 
 def close_all() -> None:
-    """Close all spares."""
     _close_idle(float("inf"))
 
 

@@ -167,10 +167,8 @@ def claim_limited(
     """Claim the first tasks of the given lines (groups of tasks with the same limit keys): HELD -> RUNNING.
 
     Args:
-        lane: the queue, function and priority of the tasks.
         shares: the maximum number of tasks to claim from each line, as returned by `Capacities.allocate()`.
         rooms: the remaining capacity of the lines' keys.
-        terms: the claiming worker's id and settings.
         starts: where to start searching each line. It is updated in place.
         fifo: where to start searching for the oldest task of each `fifo` key. It is updated too.
     """

@@ -33,9 +33,6 @@ class Reaper(Service):
 
     While there is a survey, the reaper looks only at the leases of workers that have stopped or fallen silent, or
     that had an expired lease when the survey was made.
-
-    Args:
-        on_rescued: a callback that receives each batch of rescued tasks.
     """
 
     def __init__(

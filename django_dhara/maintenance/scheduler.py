@@ -40,7 +40,6 @@ class Scheduler(Service):
     """Saves the schedules declared in code, and enqueues a task for each slot (scheduled time) that is due.
 
     Args:
-        backend: the backend whose schedules are run.
         run_on_signal_thread: a callback that runs user code on another thread.
     """
 

@@ -54,7 +54,6 @@ class ClaimCoordinator:
     """Decides when a worker claims, and makes the claims. All times use the monotonic clock.
 
     Args:
-        wanted: the queues that the worker serves.
         may_start: asked after each claim that has found tasks. Unless it returns True, they are handed back.
     """
 

@@ -69,7 +69,6 @@ class Settler:
 
     Args:
         reports: the runs' progress reports, which are written before their outcomes.
-        settle_thread: the settle thread, which writes outcomes while the control loop claims.
         releaser: is told what has been settled.
     """
 

@@ -175,7 +175,6 @@ class ClaimScope:
         """Record the result of a claim.
 
         Args:
-            result: the claim's result.
             has_left_some: whether the claim skipped pending tasks because held tasks take precedence.
         """
         self._view = result.view

@@ -124,7 +124,6 @@ class Prefetch:
             self._weight = min(_WEIGHT, _CLAIM_WEIGHT / tasks)
 
     def record_duration(self, seconds: float) -> None:
-        """Record that a function took `seconds`."""
         self._mean_seconds += (seconds - self._mean_seconds) * self._weight
         self._runs_to_observe -= 1
 

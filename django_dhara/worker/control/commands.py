@@ -39,7 +39,6 @@ class Commands:
 
     Args:
         stop: a callback that starts a graceful shutdown.
-        wake: a callback that wakes the control loop.
     """
 
     def __init__(self, runs: ClaimedRuns, stop: Callable[[], None], wake: Callable[[], None]) -> None:

@@ -22,7 +22,6 @@ class Drain:
     """Tracks whether a worker is stopping, and how far the drain has progressed.
 
     Args:
-        worker: the `Registration` that updates the worker's database row.
         seconds: how long running functions are given to finish.
     """
 

@@ -36,7 +36,6 @@ class Summary:
     """Periodically writes a worker's statistics and logs a summary.
 
     Args:
-        recorder: accumulates the statistics of settled runs.
         count: returns how many runs were settled since the last call, and how many of them failed.
     """
 

@@ -40,11 +40,7 @@ _NO_WORKER = UUID(int=0)
 
 
 class Renewer:
-    """Renews leases while the worker is alive and its control loop is blocked.
-
-    Args:
-        given: the settings that `LeaseBackup` sends to this process.
-    """
+    """Renews leases while the worker is alive and its control loop is blocked. `LeaseBackup` sends the settings."""
 
     def __init__(self, given: dict[str, Any]) -> None:
         self._config = given

@@ -15,11 +15,7 @@ T = TypeVar("T")
 
 
 class BatchSize:
-    """Tracks how many rows the next statement should contain.
-
-    Args:
-        most: the maximum number of rows, which is also the initial size.
-    """
+    """Tracks how many rows the next statement should contain. It starts at the maximum, `most`."""
 
     MIN_SIZE = 10
 

@@ -48,11 +48,7 @@ class _PendingReport:
 
 
 class Reports:
-    """The worker's `Reporter`. Task threads add progress updates and checkpoints, and the control loop writes them.
-
-    Args:
-        wake: a callback that wakes the control loop.
-    """
+    """The worker's `Reporter`. Task threads add progress updates and checkpoints, and the control loop writes them."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
@@ -113,7 +109,6 @@ class Reports:
             self.write(execute)
 
     def has_progress_for(self, runs: Iterable[Run]) -> bool:
-        """Return whether any of these runs has unwritten progress."""
         return any(run in self._progress for run in runs)
 
     def write(self, execute: Execute) -> None:

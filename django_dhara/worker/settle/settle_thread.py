@@ -35,7 +35,6 @@ class SettleThread:
 
     Args:
         session: used only by this thread; it is opened for the first job.
-        wake: a callback that wakes the control loop.
         fail: called if the thread crashes.
         redirect_logs: returns a context manager that redirects the thread's log records; see `log_queue.py`.
     """
