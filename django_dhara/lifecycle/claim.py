@@ -108,7 +108,7 @@ class WorkerCommand(NamedTuple):
 
 
 class ClaimView(NamedTuple):
-    """The index positions at which a claim starts scanning each lane (queue and priority). The default is a full scan.
+    """The index positions at which a claim starts scanning each lane. The default is a full scan.
 
     Args:
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
@@ -291,8 +291,8 @@ _MUST_RECORD_START = f"({CONFIRMS_START} OR %(max_lost)s::int IS NOT NULL AND {i
 #: A safety margin, in seconds. A saved scan position (`ClaimView`) is at least this far behind the time of the scan.
 #: This lets the next claim find tasks that had been enqueued, but not yet committed, when the scan ran.
 LATE_SECONDS = 0.25
-#: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
-#: `MAX_LANES` lanes, the view drops all of them, and the next claim is a full scan.
+#: A `ClaimView` drops lanes that have been empty for `EMPTY_SECONDS`. If there are more than `MAX_LANES` lanes, the
+#: view drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
 #: A lane is idle if its first task is more than `NEAR_SECONDS` away. With more than `MAX_IDLE_LANES` of them, a view
 #: skips them. It then keeps only the lanes that were in use within `NEAR_SECONDS`, and those with more than `LONG_LANE`
@@ -301,7 +301,7 @@ NEAR_SECONDS, MAX_IDLE_LANES, LONG_LANE = 10.0, 50, 200
 
 #: Chooses and locks the tasks:
 #:
-#: - `place`: the known lanes (queue and priority pairs), and where to start scanning each.
+#: - `place`: the known lanes, and where to start scanning each.
 #: - `first_pending`: each lane with its first pending task, which is where the next claim starts scanning.
 #: - `due`: the lanes whose first task is due. The highest priority comes first; lanes of equal priority come in random
 #:   order and get equal shares of `limit`.

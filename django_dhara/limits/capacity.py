@@ -288,7 +288,7 @@ class Capacities(dict[str, KeyCapacity]):
         return {key: self.breakers[key].pause_seconds(now) for key in open_keys}
 
     def allocate(self, lines: Sequence[str], most: int, most_probes: float = inf) -> dict[str, int]:
-        """Return how many tasks to claim from each line (a group of waiting tasks with the same limit keys).
+        """Return how many tasks to claim from each line.
 
         Tasks are allocated round-robin until the total reaches the maximum (`most`) or the keys run out of capacity.
         At most `most_probes` of them are probes.

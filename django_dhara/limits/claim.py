@@ -57,8 +57,7 @@ _START_RUN = start_run_sql(
 #: The statement below consists of these CTEs:
 #: - `locked`: the keys that have not changed since they were read. If a row changes during the statement, the lock
 #:   returns the address (`ctid`) of a version that the statement cannot update, so that key counts as changed too.
-#: - `share`: how many tasks to claim from each line (a group of tasks with the same keys). A line is only included if
-#:   all of its keys are locked and no override has changed.
+#: - `share`: how many tasks to claim from each line whose keys are all locked, if no override has changed.
 #: - `oldest`: the oldest task of each `fifo` key, and the key's next position; see `fifo.py`.
 #: - `candidate`: the first tasks of those lines. With `fifo`, the only candidate is the key's oldest task, and only if
 #:   that task is in this line and is due.
@@ -146,8 +145,7 @@ SELECT json_build_array(
 
 class ClaimOutcome(NamedTuple):
     """The result of a claim. In `claims`, a task's payload is None if its contents still have to be read. `missed`
-    holds the lines (groups of tasks with the same limit keys) that were skipped because their capacity changed after it
-    was read.
+    holds the lines that were skipped because their capacity changed after it was read.
     """
 
     claims: list[Claim]
@@ -164,7 +162,7 @@ def claim_limited(
     starts: LineStarts | None = None,
     fifo: FifoPositions | None = None,
 ) -> ClaimOutcome:
-    """Claim the first tasks of the given lines (groups of tasks with the same limit keys): HELD -> RUNNING.
+    """Claim the first tasks of the given lines: HELD -> RUNNING.
 
     Args:
         shares: the maximum number of tasks to claim from each line, as returned by `Capacities.allocate()`.

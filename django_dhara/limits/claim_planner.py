@@ -1,7 +1,6 @@
 """Decides which limited tasks a worker claims next. The SQL statement that claims them is in `limits/claim.py`.
 
-Waiting tasks with the same queue, function and priority form a *lane*. Within a lane, tasks with the same limit keys
-form a *line*. The worker finds the lanes, chooses lines, reads their capacity and then claims tasks.
+The worker finds the lanes, chooses lines, reads their capacity and then claims tasks. `keys.py` defines these terms.
 
 A scan picks up changes made by other processes: new tasks, freed slots and changed limits. The worker normally scans on
 every poll and wake-up. Scans become slow if there are many lines, or if an old snapshot keeps many dead index entries.
@@ -51,10 +50,9 @@ PROBE_SHARE = "\tprobes"
 _FIRST_LANE_WHERE = f"""(SELECT queue, function, priority FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
          ORDER BY queue, function, priority LIMIT 1)"""
-#: Selects the first lane (a combination of queue, function and priority) that has waiting tasks.
+#: Selects the first lane that has waiting tasks.
 FIRST_LANE = _FIRST_LANE_WHERE.format("true")
-#: Lists each combination of queue, function and priority that has waiting tasks, using a loose index scan. The columns
-#: are compared one by one; `lifecycle/lanes.py` explains why.
+#: Lists the lanes with a loose index scan. The columns are compared one by one; `lifecycle/lanes.py` explains why.
 _LANES = f"""/* dhara:held_lanes */
 WITH RECURSIVE lane AS (
     {FIRST_LANE}
@@ -75,10 +73,7 @@ WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AN
 
 
 def waiting_lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
-    """Return a dictionary that says whether each lane's queue is paused.
-
-    A lane is a combination of queue, function and priority. Only lanes with waiting tasks are included.
-    """
+    """Return the lanes that have waiting tasks, and whether each lane's queue is paused."""
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
@@ -106,16 +101,14 @@ class LimitClaimer:
         self._rotations: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keep_rules_until = 0.0
-        #: When the last scan began, and how many seconds it took, including the queries that list each lane's limit
-        #: keys.
+        #: When the last scan began, and how many seconds it took, including the queries that list each lane's lines.
         self._scanned_at = self._scan_seconds = 0.0
         self._wakes_at = 0.0
         #: Whether the worker has been woken since the last scan.
         self._owes_scan = True
         #: When full scans are slow, a wake-up first checks only the newest tasks.
         self._checks_newest_first = False
-        #: How many lines (groups of tasks with the same limit keys) to try at once. The number keeps growing while
-        #: every attempt finds only blocked tasks.
+        #: How many lines to try at once. The number keeps growing while every attempt finds only blocked tasks.
         self._batch_size = 0
         self._last_scan, self._fifo = LastScan(), FifoPositions()
         #: The `fifo` keys with a line that was dropped from its rotation since the last scan, although it has tasks.
@@ -182,7 +175,7 @@ class LimitClaimer:
                 self.wake()
 
     def scan(self, execute: Execute) -> None:
-        """Find the queues, functions and priorities that have waiting tasks, and reload the limits' rules."""
+        """Find the lanes that have waiting tasks, and reload the limits' rules."""
         if self._checks_newest_first:
             self._add_newest_lines(execute)
             if monotonic() < self.scan_at:
@@ -227,7 +220,7 @@ class LimitClaimer:
                 self._wakes_at = 0.0  # only a scan adds a lane
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
-        """Return the lane (queue, function and priority) to try next, ignoring the functions in `left_out`."""
+        """Return the lane to try next, ignoring the functions in `left_out`."""
         now = monotonic()
         due_lanes = [
             lane
@@ -275,8 +268,7 @@ class LimitClaimer:
         counts = Counter(claim.line or "" for claim in outcome.claims)
         for line, count in counts.items():
             capacities.use(line, count)
-        # A line (tasks with the same limit keys) is dropped from the rotation if it is empty now, or if it returned
-        # fewer tasks than requested.
+        # A line is dropped from the rotation if it is empty now, or if it returned fewer tasks than requested.
         waiting_lines = [line for line in lines if line not in allocation or line in outcome.missed]
         served_lines = [
             line
@@ -340,7 +332,7 @@ def _lane_sort_key(rotation: RoundRobin) -> tuple[int, float]:
 
 
 def _requeue_lines(rotation: RoundRobin, capacities: Capacities, lines: list[str], room: ProbeRoom) -> None:
-    """Put lines (groups of tasks with the same limit keys) back into the round-robin rotation.
+    """Put lines back into the round-robin rotation.
 
     If a key with a `per` value is at capacity, only the lines with that key are blocked. A key without a `per` value is
     shared by all lines, so it blocks the whole rotation, unless it is a rate for which only some tasks were held.

@@ -1,9 +1,8 @@
 """Decides the order in which a worker serves limited tasks. This is only a plan: the claim rechecks everything.
 
-A *line* is a group of waiting tasks with the same limit keys, and a *lane* consists of the lines with the same queue,
-function and priority. A lane's lines are served round-robin, so a long line does not delay a short one. A line whose
-key is full is set aside but keeps its position. The line rejoins the rotation when one of this worker's tasks frees the
-key, when the key is expected to have capacity again, or after the next scan.
+A lane's lines (see `keys.py`) are served round-robin, so a long line does not delay a short one. A line whose key is
+full is set aside but keeps its position. The line rejoins the rotation when one of this worker's tasks frees the key,
+when the key is expected to have capacity again, or after the next scan.
 
 A claim starts searching a line where the last claim ended, which skips the index entries that an old snapshot keeps. A
 task can appear before that point, for example if it is requeued. The next scan finds it and moves the start back.
@@ -23,8 +22,8 @@ from django_dhara.lifecycle.claim import LATE_SECONDS
 from django_dhara.limits.keys import START, Lane, Position, split_line
 from django_dhara.models import IN_LINE
 
-#: `SLICE` is the number of lines (distinct sets of limit keys) that one query returns. `MAX_LINES` is roughly how many
-#: are kept in memory; a later index scan finds the rest.
+#: `SLICE` is the number of lines that one query returns. `MAX_LINES` is roughly how many are kept in memory; a
+#: later index scan finds the rest.
 SLICE, MAX_LINES = 2500, 20_000
 #: The interval between periodic retries of blocked keys. At most `SLICE` keys are retried each time.
 RETRY_SECONDS = 2.5
@@ -74,7 +73,7 @@ class LineStarts:
 
 
 class RoundRobin:
-    """Rotates through the lines (groups of tasks with the same limit keys) of one queue, function and priority.
+    """Rotates through the lines of one lane.
 
     A line is only kept if it may contain a task that can start. Times use the monotonic clock.
     """
@@ -84,24 +83,21 @@ class RoundRobin:
         #: When a task was last claimed from this rotation.
         self.served_at = 0.0
         self.starts = LineStarts()
-        #: A heap of the task groups that are ready to be tried, as (position in the rotation, limit keys) pairs.
+        #: A heap of the lines that are ready to be tried, as (position in the rotation, line) pairs.
         self._ready: list[tuple[int, str]] = []
         self._position_counter = count(1)
-        #: The blocked task groups, indexed by the key that blocks them, and a heap of the times at which those keys are
+        #: The blocked lines, indexed by the key that blocks them, and a heap of the times at which those keys are
         #: expected to have capacity again.
         self._blocked: dict[str, list[str]] = {}
         self._unblock_times: list[tuple[float, str]] = []
-        #: The time of the next periodic retry of blocked keys, which happens even if nothing indicates that they have
-        #: capacity again.
+        #: When to retry the blocked keys, even if nothing indicates that they have capacity again.
         self._retry_at = inf
-        #: The position of each task group in the rotation. Groups that are currently being tried are in `_popped`, and
-        #: all others are in `_positions`.
+        #: The position of each line in the rotation. The lines that are being tried are in `_popped` instead.
         self._positions: dict[str, int] = {}
         self._popped: dict[str, int] = {}
         #: The `line` value at which the index scan continues, or None if the scan has finished.
         self._scan_from: str | None = ""
-        #: Whether to scan again afterward, because new limit keys may have appeared in the part that was already
-        #: scanned.
+        #: Whether to scan again afterward, because new lines may have appeared in the part that was already scanned.
         self._needs_rescan = False
         #: The key that blocks the whole rotation, and the time at which the block ends. This happens when a key shared
         #: by all the tasks is at capacity. If the function is paused instead, the key is "".
@@ -152,10 +148,9 @@ class RoundRobin:
         return True
 
     def scan_lines(self, execute: Execute) -> float:
-        """Continue the index scan for lines (distinct sets of limit keys), if one is in progress.
+        """Continue the index scan for lines, if one is in progress.
 
-        If the scan finds tasks that are not due yet, return the number of seconds until the earliest one is due.
-        Otherwise, return infinity.
+        Return the number of seconds until the earliest task that is not due yet, or infinity if it has found none.
         """
         if self._scan_from is None or len(self._ready) >= MAX_LINES:
             return inf
@@ -173,8 +168,7 @@ class RoundRobin:
         return min((row[0] for row in rows if row[0] > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """Add a group of tasks (`line`) to the end of the rotation. A group returned by `pop()` keeps its previous
-        position unless tasks were claimed from it."""
+        """Add a line to the end of the rotation. One from `pop()` keeps its position unless it has been served."""
         if line not in self._positions:
             heappush(self._ready, (self._assign_position(line), line))
 
@@ -183,10 +177,9 @@ class RoundRobin:
         return self._positions[line]
 
     def pop(self, most: int) -> list[str]:
-        """Remove task groups from the front of the rotation and return them.
+        """Remove at most `most` lines from the front of the rotation and return them.
 
-        `most` is the maximum number of groups. The caller must pass each group to `add()` or `block_line()` to keep it.
-        Otherwise the group is dropped until the next scan.
+        The caller must pass each to `add()` or `block_line()` to keep it. Otherwise it is dropped until the next scan.
         """
         self._unblock_due_keys()
         self._popped = {}
@@ -200,10 +193,10 @@ class RoundRobin:
         return list(self._popped)
 
     def mark_served(self, lines: list[str]) -> list[str]:
-        """Record that tasks were claimed from these groups, which therefore lose their position in the rotation.
+        """Record that tasks were claimed from these lines, which therefore lose their position in the rotation.
 
-        Return the groups that may be added back. If the rotation is close to `MAX_LINES`, some groups are left out to
-        make space for groups that have not been served yet.
+        Return the lines that may be added back. If the rotation is close to `MAX_LINES`, some lines are left out to
+        make space for lines that have not been served yet.
         """
         for line in lines:
             del self._popped[line]
@@ -218,12 +211,11 @@ class RoundRobin:
             self._assign_position(line)
 
     def block_lane(self, key: str, seconds: float) -> None:
-        """Block all tasks of this queue, function and priority until `key` has capacity again, which is expected in
-        `seconds`."""
+        """Block the whole lane until `key` has capacity again, which is expected in `seconds`."""
         self._lane_blocked_by, self._lane_blocked_until = key, monotonic() + seconds
 
     def skip_ahead(self) -> None:
-        """Skip a random number of task groups, to avoid contention with other workers that serve the same groups."""
+        """Skip a random number of lines, to avoid contention with other workers that serve the same lines."""
         for _ in range(jitter.randint(0, len(self._ready))):
             _, line = heappop(self._ready)
             heappush(self._ready, (self._assign_position(line), line))
