@@ -11,8 +11,9 @@ from uuid import UUID
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, can_use_table
 from django_dhara.durations import jitter
-from django_dhara.pruning import old_tasks, prune_cursor, retention
+from django_dhara.pruning import prune_cursor, retention
 from django_dhara.pruning.cleanup import LOGS, STEPS, Orphans
+from django_dhara.pruning.old_tasks import prune_batch
 from django_dhara.pruning.remove import RemovalResult
 from django_dhara.states import State
 from django_dhara.stats import aggregates
@@ -85,10 +86,10 @@ class TaskPruningJob:
     ) -> None:
         self._backend, self._state, self._seconds = backend, state, seconds
         self.grace_seconds = retention.GRACE_SECONDS if is_worker else 0.0
-        ages = {"older_than": seconds, "keyed_older_than": options.retain_keyed_seconds}
-        self._sections = retention.keep_sections(backend, state, **ages)
-        self._prune: Callable[..., RemovalResult] = partial(
-            old_tasks.prune_batch, alias=alias, backend=backend, state=state, **ages
+        keyed_seconds = options.retain_keyed_seconds
+        self._sections = retention.keep_sections(backend, state, older_than=seconds, keyed_older_than=keyed_seconds)
+        self._prune = partial(
+            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed_seconds
         )
         #: The scans that have not finished yet in this round of pruning.
         self._scans: list[Scan] = []

@@ -84,7 +84,7 @@ class Scheduler(Service):
         schedules = tick.due_schedules(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known_schedules = [schedule for schedule in schedules if registry.known(schedule.function) is not None]
         paths = {schedule.function for schedule in schedules} - {schedule.function for schedule in known_schedules}
-        self._unknown |= paths
+        self._unknown |= paths  # until an import shows that this worker can run them
         self._run_on_signal_thread(*(partial(_try_import_function, path) for path in paths))
         current_schedules = renames.exclude_renamed(execute, alias, known_schedules)
         ready_schedules = self._get_ready_schedules(current_schedules)
