@@ -27,7 +27,8 @@ from django_dhara.database import commits, sql
 from django_dhara.database.connection_state import Purpose, state_of
 from django_dhara.database.sql import Execute
 from django_dhara.errors import LeaseLost
-from django_dhara.logs.warn import WarnedRun, warn
+from django_dhara.lifecycle.current import CurrentRun
+from django_dhara.logs.warn import warn
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from django_dhara.lifecycle import Claim
 
 
-class SavingRun(WarnedRun, Protocol):
+class SavingRun(CurrentRun, Protocol):
     """A run that saves checkpoints."""
 
     @property

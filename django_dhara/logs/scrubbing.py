@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from django_dhara.lifecycle.current import CurrentRun
 from django_dhara.tasks import registry
-
-if TYPE_CHECKING:
-    from django_dhara.logs.warn import WarnedRun
 
 #: True while the project's function runs. Anything that it logs or prints is not captured.
 is_scrubbing: ContextVar[bool] = ContextVar("dhara_is_scrubbing", default=False)
@@ -23,7 +20,7 @@ def is_configured(option: str = "SCRUB") -> bool:
     return isinstance(project, Mapping) and bool(project.get(option))
 
 
-def scrub(run: WarnedRun, text: str) -> str:
+def scrub(run: CurrentRun, text: str) -> str:
     """Return the text to store. If the project's function fails, that is a notice, without any part of the text."""
     function, text = run.claim.function, run.secrets.mask(text)
     if not text or not is_configured():

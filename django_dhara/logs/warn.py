@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
-
 from django.utils import timezone
 
 from django_dhara.encoding.tracebacks import clean_guarded_text
-from django_dhara.lifecycle.current import current_run
+from django_dhara.lifecycle.current import CurrentRun, current_run
 from django_dhara.logs.scrubbing import scrub
 from django_dhara.states import Failed, Outcome, State, TimedOut
 from django_dhara.telemetry.task_warnings import MAX_MESSAGE_BYTES, TaskWarning, WarningKind
 
-if TYPE_CHECKING:
-    from django_dhara.encoding.masking import Secrets
-    from django_dhara.lifecycle import Claim
 
-
-class WarnedRun(Protocol):
-    """A run that accepts warnings about its task."""
-
-    @property
-    def claim(self) -> Claim: ...
-    @property
-    def secrets(self) -> Secrets: ...
-    def add_warning(self, warning: TaskWarning) -> None: ...
-
-
-def warn(kind: WarningKind, message: str, run: WarnedRun | None = None) -> None:
+def warn(kind: WarningKind, message: str, run: CurrentRun | None = None) -> None:
     """Add a warning to the task of a run, by default the current one. This does not wait for the database."""
     if run := run or current_run.get():
         run.add_warning(new_warning(kind, scrub(run, message)))
 
 
-def warn_after_commit(run: WarnedRun, outcome: Outcome) -> None:
+def warn_after_commit(run: CurrentRun, outcome: Outcome) -> None:
     """Report that an atomic task has completed, but that its run has then ended with another outcome."""
     error = getattr(outcome, "error", None)
     message = (
@@ -43,7 +27,7 @@ def warn_after_commit(run: WarnedRun, outcome: Outcome) -> None:
     run.add_warning(new_warning(WarningKind.FAILED_AFTER_COMMIT, f"{message}\n{error.traceback}" if error else message))
 
 
-def warn_before_retry(run: WarnedRun, outcome: Outcome, state: State | None, function: str) -> None:
+def warn_before_retry(run: CurrentRun, outcome: Outcome, state: State | None, function: str) -> None:
     """Report a failed run whose task will be retried, although it has enqueued `function` without a key."""
     if function and isinstance(outcome, Failed | TimedOut) and state in (State.PENDING, State.HELD):
         problem = f"Run {run.claim.lease} failed after it had enqueued {function}, so a retry may enqueue it again."

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from uuid import UUID
 from weakref import WeakSet
 
@@ -21,16 +21,13 @@ import psycopg
 
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
+from django_dhara.lifecycle.current import CurrentRun
 from django_dhara.logs import store
 from django_dhara.logs.lines import LogBuffer
 from django_dhara.logs.warning_store import WarningWriter
-from django_dhara.states import Completed, HandedBack, Outcome, Snoozed
+from django_dhara.states import Completed, HandedBack, Snoozed
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_log import Line
-
-if TYPE_CHECKING:
-    from django_dhara.conf import Options
-    from django_dhara.lifecycle import Claim
 
 #: How often to check for logs that are due, and how long to wait after a write has failed.
 CHECK_SECONDS, RETRY_SECONDS = 0.1, 2.0
@@ -45,17 +42,9 @@ MAX_BATCH_SIZE, MAX_BATCH_RUNS = 500_000, 500
 MAX_BACKLOG_SIZE = 16_000_000
 
 
-class LoggedRun(Protocol):
+class LoggedRun(CurrentRun, Protocol):
     """The values of a run that decide whether its log is kept, and whether the log is complete."""
 
-    @property
-    def claim(self) -> Claim: ...
-    @property
-    def options(self) -> Options: ...
-    @property
-    def outcome(self) -> Outcome | None: ...
-    @property
-    def seconds(self) -> float | None: ...
     @property
     def abandoned(self) -> bool: ...
     @property
