@@ -51,7 +51,7 @@ def _compare_calls(steps: Steps, record: Record, calls: Sequence[Call]) -> None:
 def _compare_arguments(steps: Steps, record: Record, calls: Sequence[Call]) -> None:
     tasks = steps.store.read_arguments(record.name, json.loads(record.tasks or "[]"))
     is_corrected = steps.failures.path.predates_correction(record)
-    for difference in differences.compare_calls(tasks, calls, steps.settings.options, is_corrected=is_corrected):
+    for difference in differences.compare_calls(tasks, calls, steps.run.options, is_corrected=is_corrected):
         steps.failures.path.note_difference(record, difference)
 
 

@@ -56,7 +56,7 @@ def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object
         if type(batch_size := options.batch_size) is not int or batch_size < 1:
             raise StepError(f"The batch_size of {name!r} must be a whole number of 1 or more, not {batch_size!r}.")
         limit_key = _check_rate(name, options.rate, options.rate_key)
-        path, database = steps.failures.path, steps.settings.options.database if options.atomic else None
+        path, database = steps.failures.path, steps.run.options.database if options.atomic else None
         position = json.loads(record.value or "{}") if record else {}
         is_compared = record and "query" in position and path.predates_correction(record)
         if record and is_compared and position["query"] != _checksum(_check_queryset(name, rows, database)):

@@ -57,15 +57,15 @@ class Pacing:
         if not steps.may_pause:
             self.passed_pause = (alias, rate, key) if steps.active else None
             return bool(steps.active)
-        if not (steps.active or steps.settings.is_atomic):  # the function would repeat what it has committed
+        if not (steps.active or steps.run.is_atomic):  # the function would repeat what it has committed
             return False
-        if alias == steps.settings.alias:
+        if alias == steps.run.alias:
             self._hold(rate, key)
         raise steps.decision.refuse(Suspended(RECHECK_SECONDS, steps.active or ""))
 
     def new_line(self) -> str | None:
         """Return the task's limit keys for its next run, if they change. Its later steps need no token of a rate."""
-        run, own_names = self._steps.run, {limit.name for limit in getattr(self._steps.settings.task, "limits", ())}
+        run, own_names = self._steps.run, {limit.name for limit in getattr(self._steps.run.task, "limits", ())}
         old_keys = keys.split_line(run.claim.line or "")
         used_keys = {
             key for key in run.activity.taken_keys.intersection(old_keys) if keys.split_key(key)[0] not in own_names
@@ -87,7 +87,7 @@ class Pacing:
     def _hold(self, rate: Rate, key: str) -> NoReturn:
         steps = self._steps
         steps.decision.raise_if_decided()
-        rate_tokens.declare(steps.settings.alias, rate)  # claims must know it, and its row may have been pruned
-        limits = getattr(steps.settings.task, "limits", None) or ()
+        rate_tokens.declare(steps.run.alias, rate)  # claims must know it, and its row may have been pruned
+        limits = getattr(steps.run.task, "limits", None) or ()
         self._held_by = keys.with_key(steps.run.claim.line or "", limits, key)
         raise steps.decision.refuse(Suspended(0.0, steps.active or ""))
