@@ -11,8 +11,8 @@ still open, and snoozes again.
 - `values.py` encodes and restores the values of steps and messages, and `failures.py` their exceptions.
 - `messages.py` has `send()`, and `calls.py` links a task to the tasks that it calls.
 - `repair.py` forgets a stored failure, for an operator's retry.
-- `path.py` keeps a replay on the path of its stored steps. `differences.py` finds how a step differs, `changes.py`
-  holds what an operator may accept, and `change_messages.py` reads that from an error.
+- `path.py` keeps a replay on the path of its stored steps. `differences.py` finds how a step differs, and
+  `changes.py` holds what an operator may accept.
 - `waiting.py` finds the wait at which a task is asleep, and `explain.py` describes it.
 - `running/` implements the methods of the context.
 - `flows/waits.py` wakes tasks, and `pruning/cleanup.py` deletes the steps of deleted tasks.

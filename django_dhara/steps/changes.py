@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+from ast import literal_eval
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from typing import Any
@@ -12,12 +15,15 @@ from django_dhara.steps.records import display_name
 #: An error names at most this many missed steps, and as many differences.
 MAX_SHOWN = 10
 
-# `change_messages.py` reads these sentences, and those of `Difference`, from stored errors. Do not reword them.
+# `read_changes()` reads these sentences, and those of `Difference`, from stored errors. Do not reword them.
 MISSED = "It has not reached these steps of earlier runs, and nothing has undone them:"
 SKIPPED = "These steps are stored from earlier runs, but it has not reached them:"
 MORE_MISSED = " and others"
 MORE_DIFFERENCES = "The same goes for other steps that have ended."
 UNKNOWN_STEP = "An earlier run was cut off, so one of its steps may have taken effect without being stored."
+#: Matches the `repr()` of a name.
+_QUOTED = r"'(?:[^'\\]|\\.)*'|\"[^\"]*\""
+_LIST = f"(?:{MISSED}|{SKIPPED}) ((?:(?:{_QUOTED})(?:, )?)+)({MORE_MISSED})?"
 
 
 class Difference(Enum):
@@ -82,3 +88,34 @@ class Changes:
             sentences.append(f"{heading} {', '.join(map(repr, self.missed))}{MORE_MISSED * self.has_more_missed}.")
         sentences += [difference.value.format(repr(name)) for name, difference in self.differences]
         return " ".join(sentences + [MORE_DIFFERENCES] * self.has_more_differences)
+
+
+def read_changes(messages: str) -> Changes:
+    """Return all changes that these messages of errors report, at the moment when an operator accepts them.
+
+    Up to table format 6, a note has the accepted messages instead of data. No migration can convert all of those,
+    because web processes of that format keep running after `migrate`, and append to them. So such a note is converted
+    when it is read, and stored as data at the next acceptance.
+    """
+    if not messages:
+        return Changes()
+    lists = re.findall(_LIST, messages)
+    missed = [quoted for text, _ in lists for quoted in re.findall(_QUOTED, text)]
+    differences = [
+        (_unquote(quoted), difference)
+        for difference in Difference
+        for quoted in re.findall(f"({_QUOTED})".join(map(re.escape, difference.value.split("{}"))), messages)
+    ]
+    return Changes(
+        tuple(map(_unquote, missed)),
+        tuple(differences),
+        has_more_missed=any(has_more for _, has_more in lists),
+        has_more_differences=MORE_DIFFERENCES in messages,
+        has_unknown_step=UNKNOWN_STEP in messages,
+    )
+
+
+def _unquote(quoted: str) -> str:
+    with suppress(SyntaxError):  # the masking of a secret may have cut an escape sequence
+        return str(literal_eval(quoted))
+    return quoted

@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from django_dhara.steps.change_messages import read_changes
-from django_dhara.steps.changes import MISSED, SKIPPED, Changes, Difference
+from django_dhara.steps.changes import MISSED, SKIPPED, Changes, Difference, read_changes
 
 NAMES = ["card", "it's", "'a', \"b\" and others.", "back\\", "{}"]
 CASES = [
