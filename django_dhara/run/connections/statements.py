@@ -1,13 +1,14 @@
 """Sees each statement that a function sends through Django.
 
 Before the statement, this raises a soft timeout or the error of a cutoff. It also records in the connection's state
-whether the statement changes the session, or fails.
+whether the statement changes the session or fails, so that `isolation.py` does not pass the session on.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import cache, lru_cache, partial, wraps
 from typing import Any, cast
 
 from django.db import DataError, Error, IntegrityError
@@ -24,12 +25,37 @@ from django_dhara.database.sql import text_of
 from django_dhara.lifecycle.current import current_run
 from django_dhara.logs.warn import warn
 from django_dhara.run import cutoff, interrupts
-from django_dhara.run.connections.session_changes import SETS_ONLY_PATH, alters_session
 from django_dhara.run.state import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
 _SAVEPOINTS = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
+#: A space or a comment, which may stand between any two words of SQL.
+_GAP = r"(?>\s|--[^\n\r]*|/\*.*?\*/)"
+_TEMPORARY = rf"(?:(?:local|global){_GAP}++)?temp(?:orary)?"
+#: An argument that cannot hide a comma or a parenthesis: a plain string or a placeholder, perhaps with a cast.
+_ARGUMENT = r"\s*+(?:'[^'\\]*+'|%s|%\(\w++\)s)(?:::\w++)?\s*+"
+#: Matches statements whose effect on the session may outlast the transaction. `SET LOCAL` does not match. DO and CALL
+#: match, because they can run anything, and so do nested comments, because a pattern cannot find their end. A hundred
+#: comment lines in a row match too, which ends a search that would otherwise take quadratic time.
+_ALTERS_SESSION = re.compile(
+    rf"""(?:^|;) {_GAP}*+
+             (?: set\b (?!{_GAP}++ (?:local|transaction|constraints) {_GAP})
+               | (?:reset|discard|listen|prepare|load|do|call|declare)\b )
+       | \b (?: create {_GAP}++ (?:or {_GAP}++ replace {_GAP}++)? {_TEMPORARY}\b
+              | (?<!\binsert\s) (?<!\bmerge\s) into {_GAP}++ {_TEMPORARY} (?:{_GAP}|")
+              | update\b (?:{_GAP}|only|pg_catalog|[".])++ pg_settings\b
+              | pg_temp (?:_\d+)? "? {_GAP}*+ \.
+              | set_config "? {_GAP}*+ \( (?! (?:{_ARGUMENT},){{2}} \s*+ true \s*+ \) )
+              | (?:setseed|pg_(?:try_)?advisory_lock(?:_shared)?) "? {_GAP}*+ \( )
+       | /\* (?:(?!\*/).)*? /\*
+       | \n [ \t]*+ (?:--[^\n]*+ \s*+){{100}}""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+#: django-tenants sends this before its queries. A reset undoes it completely, so the session can become a spare.
+_SETS_ONLY_PATH = re.compile(r"\s*set\s+search_path\b[^;]*;?\s*", re.IGNORECASE)
+#: The search takes a tenth as long as a simple query, and the ORM sends the same texts again and again.
+_cached_search, _MAX_CACHED_LENGTH = lru_cache(maxsize=500)(_ALTERS_SESSION.search), 8000
 
 
 @cache
@@ -54,7 +80,7 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(execute)
     def mark_and_execute(self: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
         text = text_of(sql)
-        if alters_session(text):
+        if _alters_session(text):
             _record_change(self.db, text)
         result = execute(self, sql, *args, **kwargs)
         if self.db.in_atomic_block:
@@ -64,10 +90,16 @@ def _marking(execute: Callable[..., Any]) -> Callable[..., Any]:
     return mark_and_execute
 
 
+def _alters_session(text: str) -> bool:
+    search = _cached_search if len(text) <= _MAX_CACHED_LENGTH else _ALTERS_SESSION.search
+    # A step changes settings only for its transaction.
+    return search(text) is not None and not text.startswith("/* dhara:step_")
+
+
 def _record_change(connection: BaseDatabaseWrapper, statement: str) -> None:
     state = state_of(connection)
     state.last_change = statement
-    if SETS_ONLY_PATH.fullmatch(statement):
+    if _SETS_ONLY_PATH.fullmatch(statement):
         state.has_path = True
     else:
         state.is_altered = True
