@@ -1,9 +1,8 @@
 """The log of each run: the records that its function logs, and the output of a management command.
 
-lines.py    the lines of one run, limited in size
 capture.py  passes records and output to the run in whose context they were written
 store.py    the statements that write logs
-writer.py   decides which logs a worker keeps, and when it writes them
+writer.py   holds the lines of each run, decides which logs a worker keeps, and when it writes them
 
 `warn.py` and `warning_store.py` do the same for warnings, which share the table. `effects.py` notices repeated work.
 

@@ -23,7 +23,9 @@ class Entry(NamedTuple):
     claimed_at: datetime
     is_complete: bool
     has_failed: bool
+    #: A JSON list. Each item is a list of a line's number, which starts at 1, followed by the fields of `Line`.
     lines: str
+    #: The number of lines that the run has written, including those that were left out.
     total: int
 
 

@@ -6,10 +6,10 @@ affected. Runs that log nothing never reach this module.
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from time import monotonic
@@ -23,7 +23,6 @@ from django_dhara.database.session import Busy
 from django_dhara.database.sql import UNSTORABLE_ERRORS, Execute
 from django_dhara.lifecycle.current import CurrentRun
 from django_dhara.logs import store
-from django_dhara.logs.lines import LogBuffer
 from django_dhara.logs.warning_store import WarningWriter
 from django_dhara.states import Completed, HandedBack, Snoozed
 from django_dhara.telemetry import log_lines
@@ -40,6 +39,8 @@ FINISH_SECONDS = 2.0
 MAX_BATCH_SIZE, MAX_BATCH_RUNS = 500_000, 500
 #: The logs of ended runs may take this many characters while they wait for the database. Then the oldest are dropped.
 MAX_BACKLOG_SIZE = 16_000_000
+#: The bytes that a line counts for in addition to its text: its number, its time and its punctuation.
+_LINE_OVERHEAD = 40
 
 
 class LoggedRun(CurrentRun, Protocol):
@@ -51,14 +52,34 @@ class LoggedRun(CurrentRun, Protocol):
     def lost(self) -> bool: ...
 
 
-@dataclass(slots=True)
 class _OpenLog:
-    """The log of a running function."""
+    """A running function's log of up to `max_bytes`: a third from the start, and the rest from the end. Thread-safe."""
 
-    lines: LogBuffer
-    #: How many lines have been written, and when the log may be written again.
-    written: int = 0
-    due_at: float = 0.0
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._first: list[tuple[int, Line, int]] = []
+        self._last: deque[tuple[int, Line, int]] = deque()
+        # The lock is reentrant, because a signal handler or a finalizer may log while the lock is held.
+        self._lock = threading.RLock()
+        self.total = self.size = 0
+        #: How many lines have been written, and when the log may be written again.
+        self.written, self.due_at = 0, 0.0
+
+    def add(self, line: Line) -> None:
+        size = len(line.message.encode()) + len(line.level) + len(line.logger) + _LINE_OVERHEAD
+        with self._lock:
+            self.total += 1
+            self.size += size
+            is_at_start = not self._last and self.size <= self._max_bytes // 3
+            (self._first if is_at_start else self._last).append((self.total, line, size))
+            while self.size > self._max_bytes and len(self._last) > 1:
+                self.size -= self._last.popleft()[2]
+
+    def snapshot(self) -> tuple[str, int]:
+        """Return `Entry.lines` and `Entry.total`."""
+        with self._lock:
+            entries, total = [*self._first, *self._last], self.total
+        return json.dumps([(number, *line) for number, line, _ in entries], ensure_ascii=False), total
 
 
 class LogWriter:
@@ -79,8 +100,8 @@ class LogWriter:
             with self._lock:
                 if run in self._closed:
                     return
-                log = self._running.setdefault(run, _OpenLog(LogBuffer(run.options.max_log_bytes)))
-        log.lines.add(line)
+                log = self._running.setdefault(run, _OpenLog(run.options.max_log_bytes))
+        log.add(line)
 
     @property
     def due_at(self) -> float:
@@ -99,7 +120,7 @@ class LogWriter:
         self._closed.add(run)
         log = self._running.pop(run)
         if log.written or _should_keep(run):
-            self._ended.append(_to_entry(run, log.lines, is_complete=True))
+            self._ended.append(_to_entry(run, log, is_complete=True))
             self._backlog_size += len(self._ended[-1].lines)
         while self._backlog_size > MAX_BACKLOG_SIZE:
             self._forget_ended(1)
@@ -141,7 +162,7 @@ class LogWriter:
                 size += len(entry.lines)
         for run in self._due_runs(now):
             if size < MAX_BATCH_SIZE:
-                live[run] = _to_entry(run, self._running[run].lines, is_complete=False)
+                live[run] = _to_entry(run, self._running[run], is_complete=False)
                 size += len(live[run].lines)
         if ended or live:
             _store(execute, worker, [*ended, *live.values()])
@@ -157,7 +178,7 @@ class LogWriter:
         due_runs = [
             run
             for run, log in self._running.copy().items()
-            if log.due_at <= now and log.lines.total > log.written and _should_keep(run)
+            if log.due_at <= now and log.total > log.written and _should_keep(run)
         ]
         return sorted(due_runs, key=lambda run: self._running[run].due_at)
 
@@ -172,10 +193,10 @@ def _has_failed(run: LoggedRun) -> bool:
     return run.abandoned or run.lost or not is_successful
 
 
-def _to_entry(run: LoggedRun, lines: LogBuffer, *, is_complete: bool) -> store.Entry:
+def _to_entry(run: LoggedRun, log: _OpenLog, *, is_complete: bool) -> store.Entry:
     claim = run.claim
     return store.Entry(
-        claim.id, claim.lease, claim.attempt, claim.attempted_at, is_complete, _has_failed(run), *lines.snapshot()
+        claim.id, claim.lease, claim.attempt, claim.attempted_at, is_complete, _has_failed(run), *log.snapshot()
     )
 
 
