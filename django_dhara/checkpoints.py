@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 from uuid import UUID
 
 from django.db import connections
@@ -32,13 +32,15 @@ from django_dhara.logs.warn import warn
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.task_warnings import WarningKind
 
-if TYPE_CHECKING:
-    from django_dhara.lifecycle import Claim
-
 
 class SavingRun(CurrentRun, Protocol):
     """A run that saves checkpoints."""
 
+    worker: UUID
+    backend: type
+
+    @property
+    def is_atomic(self) -> bool: ...
     @property
     def lost(self) -> bool:
         """Whether the run has lost its lease."""
@@ -53,10 +55,9 @@ class Checkpoints:
     It does not keep the run, because a reference cycle would keep the run's arguments in memory.
     """
 
-    def __init__(self, claim: Claim, worker: UUID, backend: type, database: str, *, is_atomic: bool) -> None:
-        self.worker, self.backend, self.database, self.is_atomic = worker, backend, database, is_atomic
+    def __init__(self, resumed_at: str | None) -> None:
         #: The checkpoint that the run started from, and the last one that it saved. The latter may not be stored yet.
-        self.resumed_at = self.last_saved = claim.checkpoint
+        self.resumed_at = self.last_saved = resumed_at
 
     def save(self, run: SavingRun, text: str) -> None:
         """Store a checkpoint immediately or, if this thread has open transactions, when they commit.
@@ -68,14 +69,14 @@ class Checkpoints:
         pending_connections = [
             conn
             for conn in _connections_in_transaction()
-            if conn.alias == self.database or not _has_no_writes(conn) or _is_aborted(conn)
+            if conn.alias == run.options.database or not _has_no_writes(conn) or _is_aborted(conn)
         ]
         if not pending_connections:
             run.store_checkpoint(text)
             return
         if run.lost:
             raise lease_lost_error(run)
-        checkpoint = _Checkpoint(self, run, text, list(pending_connections))
+        checkpoint = _Checkpoint(run, text, list(pending_connections))
         for connection in pending_connections:
             _store_on_commit(checkpoint, connection)
 
@@ -95,7 +96,6 @@ class Checkpoints:
 class _Checkpoint:
     """An unsaved checkpoint, and the connections that must commit before it can be stored."""
 
-    owner: Checkpoints
     run: SavingRun
     text: str
     waits_for: list[Any]
@@ -233,16 +233,16 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     Raises:
         LeaseLost: the run has lost its lease. The transaction is rolled back.
     """
-    owner, run, execute = checkpoint.owner, checkpoint.run, sql.on(connection.alias)
-    is_queue_database = connection.alias == owner.database and issubclass(owner.backend, DharaBackend)
+    run, execute = checkpoint.run, sql.on(connection.alias)
+    is_queue_database = connection.alias == run.options.database and issubclass(run.backend, DharaBackend)
     if not is_queue_database or checkpoint.waits_for != [connection]:
         return False
     with commits.rollback_on_error(connection):
         # An atomic run has just updated its task in this transaction, so it is known to be able to write the
         # checkpoint.
-        if not (owner.is_atomic or execute(_CAN_WRITE, {})[0][0]):
+        if not (run.is_atomic or execute(_CAN_WRITE, {})[0][0]):
             return False
-        if run.lost or not write_checkpoint(execute, owner.worker, run.claim.id, run.claim.lease, checkpoint.text):
+        if run.lost or not write_checkpoint(execute, run.worker, run.claim.id, run.claim.lease, checkpoint.text):
             raise lease_lost_error(run)
     return True
 
