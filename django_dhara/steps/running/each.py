@@ -5,8 +5,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from inspect import iscoroutine
 from itertools import groupby, pairwise
@@ -66,7 +66,8 @@ def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object
         if problem := path.check(f"continues {name!r}", name):
             raise StepError(problem)
         queryset = _check_queryset(name, rows, database)
-        return _Pager(steps, record or _begin(steps, name, queryset), queryset, function, options).run(limit_key)
+        record = record or _begin(steps, name, queryset)
+        return _Pager(steps, record, queryset, function, options, json.loads(record.value or "{}")).run(limit_key)
 
 
 def _check_rate(name: str, rate: object, value: object) -> str:
@@ -185,63 +186,59 @@ def _begin(steps: Steps, name: str, queryset: QuerySet[Any]) -> Record:
     return record
 
 
+@dataclass(eq=False, repr=False)
 class _Pager:
     """Continues an `each` step from its stored position."""
 
-    def __init__(
-        self,
-        steps: Steps,
-        record: Record,
-        queryset: QuerySet[Any],
-        function: Callable[[Any], object],
-        options: EachOptions,
-    ) -> None:
-        self._steps, self._record, self._queryset = steps, record, queryset
-        self._function, self._options, self._is_atomic = function, options, options.atomic
-        self._position: dict[str, Any] = json.loads(record.value or "{}")
-        #: The key of the last row of the current page that has been processed, and the number of such rows.
-        self._last_key: Any = None
-        self._count = 0
-        #: The keys of the rows for which the function has raised an exception.
-        self._failed_keys: list[Any] = []
+    steps: Steps
+    record: Record
+    queryset: QuerySet[Any]
+    function: Callable[[Any], object]
+    options: EachOptions
+    position: dict[str, Any]
+    #: The key of the last row of the current page that has been processed, and the number of such rows.
+    last_key: Any = None
+    count: int = 0
+    #: The keys of the rows for which the function has raised an exception.
+    failed_keys: Sequence[Any] = ()
 
     def run(self, limit_key: str) -> int:
-        size = batch_size = self._options.batch_size
-        rate = self._options.rate if self._position["last"] else None
-        while self._record.state is StepState.OPEN:
-            self._steps.stop_if_needed()
-            size = self._steps.pacing.take(rate, limit_key, size) if rate else size
-            self._steps.check_unchanged(StepKind.EACH, self._record.name)
+        size = batch_size = self.options.batch_size
+        rate = self.options.rate if self.position["last"] else None
+        while self.record.state is StepState.OPEN:
+            self.steps.stop_if_needed()
+            size = self.steps.pacing.take(rate, limit_key, size) if rate else size
+            self.steps.check_unchanged(StepKind.EACH, self.record.name)
             page = partial(self._process_page, size)
-            record = self._steps.atomically(self._record.name, page) if self._is_atomic else page()
-            self._record, self._position = record, json.loads(record.value or "{}")
-            self._steps.run.report_progress(compact({name: self._position[name] for name in ("done", "of")}))
-            self._steps.committed(record)
-            if rate and self._count < size:
-                self._steps.store.return_tokens(limit_key, size - self._count)
+            record = self.steps.atomically(self.record.name, page) if self.options.atomic else page()
+            self.record, self.position = record, json.loads(record.value or "{}")
+            self.steps.run.report_progress(compact({name: self.position[name] for name in ("done", "of")}))
+            self.steps.committed(record)
+            if rate and self.count < size:
+                self.steps.store.return_tokens(limit_key, size - self.count)
             # A slow function would leave most of a full page unused.
-            size = batch_size if self._options.batches else min(2 * self._count + 1, batch_size)
-        return int(self._position["done"])
+            size = batch_size if self.options.batches else min(2 * self.count + 1, batch_size)
+        return int(self.position["done"])
 
     def _process_page(self, size: int) -> Record:
-        rows, self._count = self._load_page(size), 0
+        rows, self.count = self._load_page(size), 0
         try:
             is_complete = self._process_rows(rows)
         except BaseException as error:
-            if self._count and not self._is_atomic:
+            if self.count and not self.options.atomic:
                 self._store_position_after(error)
-            if self._failed_keys and not self._is_atomic:
+            if self.failed_keys and not self.options.atomic:
                 self._end_retries_if_skipped(error)
             raise
         # If a rate is slow, it could take long before an empty page shows that the step is done.
-        is_last = self._options.rate and self._count and self._last_key_as_text() == self._position["last"]
+        is_last = self.options.rate and self.count and self._last_key_as_text() == self.position["last"]
         return self._store_position(is_done=is_complete and (len(rows) < size or bool(is_last)))
 
     def _load_page(self, size: int) -> list[Model]:
-        model, position = self._queryset.model, self._position
+        model, position = self.queryset.model, self.position
         if position["last"] is None:
             return []
-        rows = self._queryset.filter(pk__lte=_key_from_text(model, position["last"]))
+        rows = self.queryset.filter(pk__lte=_key_from_text(model, position["last"]))
         if position["after"] is not None:
             rows = rows.filter(pk__gt=_key_from_text(model, position["after"]))
         if _is_in_slice(rows.query.where) and position["done"] and position["of"] is not None:
@@ -250,38 +247,38 @@ class _Pager:
         page = list(rows[: size + bool(names)])  # one more, because a page may end between the rows of one key
         for pair in pairwise(page if names else ()):
             if pair[0].pk == pair[1].pk and ne(*map(attrgetter(*names), pair)):
-                raise StepError(f"{self._record.name!r} has several rows with the key {pair[0].pk!r}. {_ONE_PER_KEY}")
+                raise StepError(f"{self.record.name!r} has several rows with the key {pair[0].pk!r}. {_ONE_PER_KEY}")
         return page[:size]
 
     def _check_not_refilled(self, rows_left: int) -> None:
         """Each page evaluates the subquery again, so the rows that have left its slice make room for others."""
-        if self._position["done"] + rows_left > self._position["of"]:
+        if self.position["done"] + rows_left > self.position["of"]:
             remedy = "Store the keys in an earlier step, and filter by them."
-            raise StepError(f"{self._record.name!r} has a sliced subquery, and more rows match it now. {remedy}")
+            raise StepError(f"{self.record.name!r} has a sliced subquery, and more rows match it now. {remedy}")
 
     def _process_rows(self, rows: list[Model]) -> bool:
         """Call the function with the rows. Return False if the page was cut short."""
-        steps, end_at = self._steps, monotonic() + min(PAGE_SECONDS, self._steps.seconds_left)
+        steps, end_at = self.steps, monotonic() + min(PAGE_SECONDS, self.steps.seconds_left)
         # A filter across a relation can return a row more than once. Deleting a row clears its key.
         rows_by_key = {key: next(equal_rows) for key, equal_rows in groupby(rows, attrgetter("pk"))}
-        if self._options.batches and rows:
+        if self.options.batches and rows:
             self._call(list(rows_by_key.values()), list(rows_by_key))
             return True
         for key, row in rows_by_key.items():
-            if self._count and (monotonic() > end_at or steps.should_stop or steps.pacing.passed_pause):
+            if self.count and (monotonic() > end_at or steps.should_stop or steps.pacing.passed_pause):
                 return False
             self._call(row, [key])
         return True
 
     def _call(self, argument: object, keys: list[Any]) -> None:
-        name = self._record.name
-        self._steps.row = name, keys[0]
+        name = self.record.name
+        self.steps.row = name, keys[0]
         try:
-            value = self._steps.call_function(name, self._function, argument)
+            value = self.steps.call_function(name, self.function, argument)
         except StepError:
             raise
         except (Exception, SystemExit) as error:
-            self._failed_keys = [] if isinstance(error, Snooze | SoftTimeout | ObjectDoesNotExist) else keys
+            self.failed_keys = [] if isinstance(error, Snooze | SoftTimeout | ObjectDoesNotExist) else keys
             rows = f"the rows with the primary keys {keys[0]!r} to" if keys[1:] else "the row with the primary key"
             add_note(error, f"{name!r} was processing {rows} {keys[-1]!r}.")
             raise
@@ -291,35 +288,35 @@ class _Pager:
             raise StepError(f"The function of {name!r} is async, or returns a coroutine. {remedy}")
         if isinstance(value, GeneratorType | AsyncGeneratorType | map | filter):
             raise StepError(f"The function of {name!r} returns a generator, which nothing would run.")
-        self._last_key, self._count = keys[-1], self._count + len(keys)
+        self.last_key, self.count = keys[-1], self.count + len(keys)
 
     def _last_key_as_text(self) -> list[str]:
-        return _key_as_text(self._queryset.model, self._last_key)
+        return _key_as_text(self.queryset.model, self.last_key)
 
     def _store_position(self, *, is_done: bool) -> Record:
-        position = self._position | {"done": self._position["done"] + self._count}
-        if self._count:
+        position = self.position | {"done": self.position["done"] + self.count}
+        if self.count:
             position["after"] = self._last_key_as_text()
         if is_done:
             position["of"] = position["done"]
-        record = replace(self._record, state=StepState.DONE if is_done else StepState.OPEN, value=compact(position))
-        self._steps.update(self._record, record)
+        record = replace(self.record, state=StepState.DONE if is_done else StepState.OPEN, value=compact(position))
+        self.steps.update(self.record, record)
         return record
 
     def _end_retries_if_skipped(self, error: BaseException) -> None:
         """If a row that has failed has left the query, a retry would complete the step without it."""
-        matching_rows = _without_lock(self._queryset).filter(pk__in=self._failed_keys).values_list("pk")
+        matching_rows = _without_lock(self.queryset).filter(pk__in=self.failed_keys).values_list("pk")
         try:
-            if not self._steps.run.canceled and len(set(matching_rows)) < len(self._failed_keys):
-                subject = "One of those rows" if self._options.batches else "That row"
+            if not self.steps.run.canceled and len(set(matching_rows)) < len(self.failed_keys):
+                subject = "One of those rows" if self.options.batches else "That row"
                 add_note(error, f"{subject} no longer matches the query, so a retry from this step would skip it.")
-                self._steps.failures.make_final(self._record.name, error)
+                self.steps.failures.make_final(self.record.name, error)
         except (Error, LeaseLost) as store_error:
             add_note(error, f"A retry will skip that row if it no longer matches the query: {store_error}")
 
     def _store_position_after(self, error: BaseException) -> None:
         """Keep the rows that were processed before an exception, without hiding that exception."""
         try:
-            self._steps.committed(self._store_position(is_done=False), may_interrupt=False, has_failed_row=True)
+            self.steps.committed(self._store_position(is_done=False), may_interrupt=False, has_failed_row=True)
         except (Error, LeaseLost) as store_error:
-            add_note(error, f"The last {self._count} rows will be processed again: {store_error}")
+            add_note(error, f"The last {self.count} rows will be processed again: {store_error}")
