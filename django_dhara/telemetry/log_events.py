@@ -43,7 +43,10 @@ class LogThrottle:
         with self._lock:
             state = self._states.get(reason)
             if state is None or now > state.last_seen + 2 * state.pause:
-                self._remember(reason, _ThrottleState(now + PAUSE_SECONDS, PAUSE_SECONDS, now))
+                self._states.pop(reason, None)
+                if len(self._states) >= MAX_THROTTLED_MESSAGES:
+                    del self._states[next(iter(self._states))]
+                self._states[reason] = _ThrottleState(now + PAUSE_SECONDS, PAUSE_SECONDS, now)
                 return 0
             state.last_seen = now
             if now < state.silent_until:
@@ -53,12 +56,6 @@ class LogThrottle:
             state.silent_until = now + state.pause
             suppressed, state.suppressed = state.suppressed, 0
             return suppressed
-
-    def _remember(self, key: Hashable, state: _ThrottleState) -> None:
-        self._states.pop(key, None)
-        if len(self._states) >= MAX_THROTTLED_MESSAGES:
-            del self._states[next(iter(self._states))]
-        self._states[key] = state
 
 
 @dataclass(slots=True)

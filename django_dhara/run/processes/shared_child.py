@@ -90,7 +90,9 @@ class SharedChild(Executor):
             session.kill("the worker is stopping")
 
     def show_stack(self, run: Run, callback: stacks.AnswerCallback) -> None:
-        if not ((session := self._session) and session.request_stack(run, callback)):
+        if (session := self._session) and (sent := session.sent.get(run.key)):
+            sent.request_stack(callback)
+        else:
             callback(stacks.WAITS if run.outcome is None else stacks.ENDED)
 
     def get_traceback(self, run: Run) -> TracebackType | None:
@@ -126,7 +128,7 @@ class SharedChild(Executor):
 
 
 class _Session:
-    """The runs of one shared child. Only `kill()` and `request_stack()` may be called from other threads."""
+    """The runs of one shared child. Other threads may only call `kill()`, and look a run up in `sent`."""
 
     def __init__(self, child: ChildProcess, done: DoneCallback) -> None:
         self._child, self._done = child, done
@@ -214,12 +216,6 @@ class _Session:
             background.start(partial(sent.on_message, kind, *values))
         else:
             sent.on_message(kind, *values)
-
-    def request_stack(self, run: Run, callback: stacks.AnswerCallback) -> bool:
-        """Return whether the child has the run. If so, the callback gets its stack later."""
-        if sent := self.sent.get(run.key):
-            sent.request_stack(callback)
-        return sent is not None
 
     def _write(self) -> None:
         with suppress(OSError):  # the thread that reads the child's messages notices its death too
