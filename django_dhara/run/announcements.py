@@ -1,6 +1,7 @@
 """Builds the signals that a worker sends after the database has accepted an outcome.
 
-Signals that have no receivers are skipped.
+The public functions named `..._signals` return the calls that send them, which the signal thread runs. Signals that
+have no receivers are skipped.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def _clear_frame(frame: FrameType) -> None:
 def settled_run_signals(
     run: Run, outcome: Outcome, state: State, raised: HeldException | None = None, floods: Floods | None = None
 ) -> list[Call]:
-    """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
+    """Return the calls for a run whose task is now in `state`.
 
     Args:
         raised: the run's exception, if it is held separately from the run.
@@ -284,11 +285,7 @@ _TRACEBACK = vars(BaseException)["__traceback__"]
 def rescued_task_signals(
     backend: type, database: str, rescued: list[RescuedTask], floods: Floods | None = None
 ) -> list[Call]:
-    """Return the calls that send the signals for tasks that the reaper rescued. The signal thread runs them.
-
-    Args:
-        database: the alias of the queue's database, from which finished tasks are read.
-    """
+    """Return the calls for tasks that the reaper rescued. Finished tasks are read from the alias `database`."""
     return [partial(_send_rescued_with_fields, backend, database, task, floods) for task in rescued]
 
 
@@ -369,7 +366,7 @@ def announce_new_tasks(execute: Execute, backend: Backend, options: Options, tas
 
 
 def scheduled_task_signals(backend: type, database: str, started: Sequence[StartedTask]) -> list[Call]:
-    """Return the calls that send the signals for tasks that have no caller. The signal thread runs them."""
+    """Return the calls for tasks that have no caller."""
     active_signals = [
         signal for signal in (task_enqueued, signals.task_committed) if has_active_receivers(signal, logging.DEBUG)
     ]
@@ -385,7 +382,6 @@ def _send_for_stored_tasks(backend: type, database: str, active_signals: list[Si
 
 
 def lost_lease_signals(run: Run) -> list[Call]:
-    """Return the calls that send the signals for a run that has lost its lease. The signal thread runs them."""
     if not has_active_receivers(signals.lease_lost, logging.WARNING):
         return []
     claim = run.claim
@@ -394,12 +390,7 @@ def lost_lease_signals(run: Run) -> list[Call]:
 
 
 def summary_signals(backend: type, worker: str, settled: int, failed: int) -> list[Call]:
-    """Return the calls that send the signals for a worker's periodic summary. The signal thread runs them.
-
-    Args:
-        worker: the worker's name.
-        settled, failed: how many runs were settled, and how many failed, since the last summary.
-    """
+    """Return the calls for a worker's periodic summary. `signals.summed_up` explains the arguments."""
     if not has_active_receivers(signals.summed_up, logging.INFO):
         return []
     return [partial(send_signal, signals.summed_up, backend, worker=worker, settled=settled, failed=failed)]

@@ -22,7 +22,6 @@ _NEUTRAL_PREFIXES = ("sentry.", "messaging.", "dhara.", "code.", "thread.")
 
 
 def may_send_arguments() -> bool:
-    """Return whether the project allows sending task arguments."""
     if project.read_with_fallbacks().sentry_arguments:
         return True
     options: Mapping[str, Any] = sentry_sdk.get_client().options

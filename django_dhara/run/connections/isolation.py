@@ -389,7 +389,6 @@ def _close_if_changed(connection: BaseDatabaseWrapper, function: str, *, reuse: 
 
 
 def close_all() -> None:
-    """Close this thread's connections."""
     for connection in connections.all(initialized_only=True):
         try:
             _force_close(connection)

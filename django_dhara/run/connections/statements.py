@@ -119,7 +119,6 @@ def _warn_if_transaction_ended(connection: BaseDatabaseWrapper) -> None:
 
 
 def watch_queries(connection: BaseDatabaseWrapper) -> None:
-    """Pass the connection's queries through `_inspect_query()`."""
     if _inspect_query not in connection.execute_wrappers:
         # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
         # wrapper when it exits.

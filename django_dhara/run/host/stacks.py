@@ -83,7 +83,6 @@ def _strip_outer_frames(frames: Frames) -> Frames:
 
 
 def _collect_frames(frame: FrameType) -> Frames:
-    """Return the frames of a stack, outermost first."""
     innermost = islice(traceback.walk_stack(frame), MAX_FRAMES)
     return [(each, line or each.f_code.co_firstlineno) for each, line in innermost][::-1]
 

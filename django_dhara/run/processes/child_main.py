@@ -213,22 +213,14 @@ class Child(ChildReporter):
             self.send("ended", *report, has_token, is_urgent=not has_token)
 
     def _reset_signal_handlers(self) -> None:
-        """Reset the signal handlers and timers.
-
-        Task functions run on the child's main thread, so they can change signal handlers and timers, and might not
-        restore them.
-        """
+        """Functions run on the main thread, so they can change signal handlers and timers without restoring them."""
         for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
             signal.setitimer(timer, 0)
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, self._on_stop)
 
     def _restore_process_state(self) -> None:
-        """Restore the locale and the working directory if the run has changed them.
-
-        This is only possible in a child process. On threads, it would affect other functions that are running at the
-        same time.
-        """
+        """Only a child can do this. On threads, it would affect the functions that are running at the same time."""
         if _process_state() != self._process_state:
             locale_name, directory = self._process_state
             with suppress(locale.Error, OSError):

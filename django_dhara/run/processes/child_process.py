@@ -463,7 +463,6 @@ def read_report(
 
 
 def describe_exit_code(code: int) -> str:
-    """Return a human-readable description of a subprocess's exit code."""
     if code == UNKNOWN_EXIT_CODE:
         return "the exit code is unknown, because the preloaded process has not reported it"
     if code >= 0:

@@ -171,7 +171,6 @@ class ProcessExecutor(PlainExecutor):
         self.stop(run)
 
     def stop(self, run: Run) -> None:
-        """Kill the child that is executing the run."""
         for child in list(self._children):
             child.kill(run)
 

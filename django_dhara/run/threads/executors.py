@@ -142,7 +142,6 @@ class PlainExecutor(Executor):
 
     @property
     def is_ready(self) -> bool:
-        """Whether the executor is ready to run functions."""
         return True
 
     @property
