@@ -66,8 +66,8 @@ def each(steps: Steps, name: str, rows: object, function: Callable[[Any], object
         if problem := path.check(f"continues {name!r}", name):
             raise StepError(problem)
         queryset = _check_queryset(name, rows, database)
-        record = record or _begin(steps, name, queryset)
-        return _Pager(steps, record, queryset, function, options, json.loads(record.value or "{}")).run(limit_key)
+        begun = record or _begin(steps, name, queryset)
+        return _Pager(steps, begun, queryset, function, options, json.loads(begun.value or "{}")).run(limit_key)
 
 
 def _check_rate(name: str, rate: object, value: object) -> str:
