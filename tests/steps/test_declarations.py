@@ -365,6 +365,22 @@ def test_each_kind_of_step_needs_the_declaration_even_behind_another_exception(s
     assert "'next' was not run, because it starts while ValueError" in last_error(finish(body))
 
 
+def test_the_refusal_of_a_stored_step_does_not_deny_that_it_has_run(effects):
+    def body(context, form):
+        try:
+            context.step("card", fail)
+        except ValueError:
+            with getattr(context, form, nullcontext)():
+                effects.step(context, "wallet")
+        context.receive("go")
+
+    result = finish(partial(body, form="fallback"))
+    deploy(result, partial(body, form=""))
+    send(result, "go", None)
+    assert "'wallet' is stored from an earlier run, but cannot be replayed" in last_error(resume(result))
+    assert effects == ["wallet"]
+
+
 def test_a_declaration_does_not_cover_a_later_failure(effects):
     def body(context):
         try:

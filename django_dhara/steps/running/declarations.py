@@ -15,7 +15,7 @@ from django_dhara.errors import StepError
 from django_dhara.steps.running.handling import Handling
 
 _UNDECLARED = """\
-The step {name!r} was not run, because it starts while {error} is being handled. Declare what it is for, inside the \
+The step {name!r} {outcome}, because it starts while {error} is being handled. Declare what it is for, inside the \
 `except` or `finally` block, and then retry the task:
 
     with context.cleanup():  # retry the code that has failed, and run this only after its last attempt
@@ -27,8 +27,9 @@ The step {name!r} was not run, because it starts while {error} is being handled.
 If the handler ends with a Snooze, move its work into the function of the step that has failed instead."""
 
 
-def undeclared_error(name: str, error: BaseException) -> StepError:
-    return StepError(_UNDECLARED.format(name=name, error=type(error).__name__))
+def undeclared_error(name: str, error: BaseException, *, is_new: bool) -> StepError:
+    outcome = "was not run" if is_new else "is stored from an earlier run, but cannot be replayed"
+    return StepError(_UNDECLARED.format(name=name, outcome=outcome, error=type(error).__name__))
 
 
 @dataclass(slots=True, eq=False)
