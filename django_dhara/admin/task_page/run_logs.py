@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from django.core.exceptions import PermissionDenied
@@ -55,21 +55,6 @@ class RunLogAdmin(TaskPageAdmin):
         return self._render_fragment(request, "log", task, self.log_context(request, task))
 
 
-class RunLink(NamedTuple):
-    lease: int
-    attempt: int
-    time: str
-    #: How the run has ended.
-    badge: SafeString
-    is_shown: bool
-
-
-class Row(NamedTuple):
-    html: SafeString
-    #: The number of lines that were left out just before this one.
-    left_out: int
-
-
 def _build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
@@ -90,13 +75,14 @@ def _build_section(task: Any, requested: str) -> dict[str, Any]:
     }
 
 
-def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[RunLink]:
+def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[dict[str, Any]]:
     attempts = Attempt.objects.using(task.database).filter(task_id=task.pk, lease__in=[log.lease for log in stored])
     attempts = attempts.exclude(started_at=F("ended_at"), message__startswith="The breaker ")  # see `is_given_up()`
     failures = {attempt.lease: attempt for attempt in attempts.only("lease", "ended", "error_class")}
     for log in reversed(stored):
         badge = _outcome_badge(task, log, failures.get(log.lease))
-        yield RunLink(log.lease, log.attempt, relative_time_html(log.claimed_at, task.now), badge, log.lease == shown)
+        time = relative_time_html(log.claimed_at, task.now)
+        yield {"lease": log.lease, "attempt": log.attempt, "time": time, "badge": badge, "is_shown": log.lease == shown}
 
 
 def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeString:
@@ -110,12 +96,12 @@ def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeStrin
     return colored_label("canceled", "⊘", _("Stopped"))
 
 
-def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[Row]:
+def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[dict[str, Any]]:
     levels, zone, previous = logging.getLevelNamesMapping(), timezone.get_current_timezone(), 0
     for line in lines:
         level = levels.get(line.level, logging.INFO)
         look = "dhara-dead" if level >= logging.ERROR else "dhara-pending" if level >= logging.WARNING else ""
         time = line.time.astimezone(zone).time().isoformat("milliseconds")
-        fields = {**line._asdict(), "time": time, "look": look}
-        yield Row(format_html(_RECORD if line.level else _OUTPUT, **fields), line.number - previous - 1)
+        html = format_html(_RECORD if line.level else _OUTPUT, **line._asdict() | {"time": time, "look": look})
+        yield {"html": html, "left_out": line.number - previous - 1}
         previous = line.number
