@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from inspect import Parameter
 from types import NoneType
 from typing import Any
 
 from django import forms
+from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db.models import CharField, Model, TextField
 from django.utils.text import capfirst
@@ -17,7 +19,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.access import redaction
-from django_dhara.access.chosen_rows import Chooser, check_rows, has_table
+from django_dhara.access.chosen_rows import Chooser, check_rows, has_table, map_parts
 from django_dhara.access.stored_call import (
     OMITTED,
     InvalidEdit,
@@ -29,7 +31,6 @@ from django_dhara.access.stored_call import (
     hidden_parameters,
 )
 from django_dhara.admin.run_pages import inputs
-from django_dhara.admin.run_pages.entered_values import complete
 from django_dhara.admin.run_pages.functions import describe
 from django_dhara.commands.definition import check_input
 from django_dhara.encoding.annotations import Annotation, UnresolvedAnnotation, annotations_of
@@ -37,7 +38,7 @@ from django_dhara.encoding.calls import encode_call
 from django_dhara.encoding.jsonb import UNSTORABLE_CHARACTERS, compact
 from django_dhara.encoding.masking import MASK
 from django_dhara.encoding.restore import restore
-from django_dhara.encoding.user_text import UnclearText
+from django_dhara.encoding.user_text import UnclearText, make_aware
 from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import PayloadError
 from django_dhara.humanize import truncate_name
@@ -198,7 +199,27 @@ class ArgumentField(forms.CharField):
         converted, previous = convert_argument(value, self.parameter, self.annotation, self.stored), None
         with suppress(InvalidEdit):  # the stored value no longer fits
             previous = self.stored and self.stored.restore(self.parameter, self.declared)
-        return complete(converted, previous, self._check)
+        converted = _with_time_zones(converted, previous)
+        self._check(converted)
+        return converted
+
+
+def _with_time_zones(value: Any, previous: Any) -> Any:
+    """Return the value with aware times, unless `previous` has only naive ones. The value may be changed in place."""
+    old_times: list[datetime] = []
+
+    def note(part: Any) -> Any:
+        if isinstance(part, datetime):
+            old_times.append(part)
+        return part
+
+    map_parts(previous, note)
+    needs_zone = settings.USE_TZ and (isinstance(value, datetime) or {*map(_is_naive, old_times)} != {True})
+    return map_parts(value, lambda part: make_aware(part) if needs_zone and _is_naive(part) else part)
+
+
+def _is_naive(value: object) -> bool:
+    return isinstance(value, datetime) and value.tzinfo is None
 
 
 def _with_newlines(text: str) -> str:
