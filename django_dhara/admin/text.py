@@ -64,6 +64,12 @@ def first_line(text: str, length: int = 200) -> str:
     return truncate(text.strip().split("\n", 1)[0], length)
 
 
+def message_context(text: str) -> dict[str, str]:
+    """Return an error's first line as `message`, and its whole text as `rest` unless that line shows all of it."""
+    message = first_line(text)
+    return {"message": message, "rest": visible_lines(text) if message != text.strip() else ""}
+
+
 def truncate(text: str, length: int) -> str:
     """Shorten a text to `length` characters, and then escape the invisible ones."""
     return visible(text if len(text) <= length else text[:length] + "…")

@@ -15,6 +15,7 @@ from django.utils.translation import ngettext
 
 from django_dhara import search
 from django_dhara.admin import databases, links
+from django_dhara.admin.actions.action import with_count
 from django_dhara.admin.calls import ShownCall, load_calls
 from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.lists import Choice, Group, MemoryList
@@ -26,12 +27,11 @@ from django_dhara.admin.text import (
     NAME_LENGTH,
     attempts_allowed,
     error_name,
-    first_line,
     format_name,
     format_number,
+    message_context,
     relative_time_html,
     visible,
-    visible_lines,
 )
 from django_dhara.database.times import to_utc
 from django_dhara.search.times import parse_iso_time
@@ -131,17 +131,17 @@ class DeadLettersAdmin(ReadOnlyAdmin):
                 sample = grouping.load_sample(alias, tasks, may_see_logs=self.may_see_logs(request))
         except databases.TooSlow:
             return self._timed_out(request)
-        page_tasks = page[: grouping.TASKS_PER_PAGE]
+        page_tasks, most = page[: grouping.TASKS_PER_PAGE], grouping.MAX_COUNTED
         calls = load_calls(alias, (task.pk for task in page_tasks))
         context = {
             "title": visible(key[1]),
             "error": format_name(error_name(key[2] or _("no error"))),
             "function": format_name(key[1]),
-            "number": _format_count(count),
+            "number": format_number(count) if count <= most else _("more than %s") % format_number(most),
             "count": count,
             "tasks": [self._task_row(task, calls.get(task.pk, ShownCall(task.function))) for task in page_tasks],
             "sample": sample,
-            "error_message": _error_message_context(sample),
+            "error_message": message_context(sample.attempt.message_text) if sample and sample.attempt else {},
             "go_on": CONTINUE if sample and has_changed_steps(alias, sample.task) else None,
             **self._group_actions_context(request, key),
             "older": self._group_url(request, **_cursor_params(page_tasks[-1])) if len(page) > len(page_tasks) else "",
@@ -185,36 +185,14 @@ class DeadLettersAdmin(ReadOnlyAdmin):
 
 
 def _format_summary(result: grouping.DeadLetterGroups) -> str:
-    groups = ngettext("%(count)s group", "%(count)s groups", result.number) % {"count": format_number(result.number)}
-    tasks = ngettext("%(count)s dead task", "%(count)s dead tasks", result.tasks) % {
-        "count": format_number(result.tasks)
-    }
+    groups = with_count(ngettext("%(count)s group", "%(count)s groups", result.number), result.number)
+    tasks = with_count(ngettext("%(count)s dead task", "%(count)s dead tasks", result.tasks), result.tasks)
     return _("%(tasks)s in %(groups)s") % {"tasks": tasks, "groups": groups}
-
-
-def _format_count(number: int) -> str:
-    return (
-        format_number(number)
-        if number <= grouping.MAX_COUNTED
-        else _("more than %s") % format_number(grouping.MAX_COUNTED)
-    )
 
 
 def _sort_links(listed: MemoryList, selected: str) -> Iterator[Choice]:
     labels = {"last": _("newest first"), "count": _("most frequent first"), "first": _("new errors first")}
     return (Choice(capfirst(label), listed.url_with("o", order), order == selected) for order, label in labels.items())
-
-
-def _error_message_context(sample: grouping.Sample | None) -> dict[str, str]:
-    """Return the template context for the sample task's error message.
-
-    `message` is the first line. `rest` is the full message, or an empty string if `message` already shows all of it.
-    """
-    if sample is None or sample.attempt is None:
-        return {}
-    text = str(sample.attempt.message_text)
-    message = first_line(text)
-    return {"message": message, "rest": visible_lines(text) if message != text.strip() else ""}
 
 
 def search_for_group(key: grouping.Key) -> search.Search | None:

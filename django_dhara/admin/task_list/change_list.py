@@ -19,7 +19,6 @@ from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
 
 from django_dhara import search
 from django_dhara.access import reasons, redaction
@@ -29,7 +28,6 @@ from django_dhara.admin.limit_pages.limit_text import describe_outage
 from django_dhara.admin.lists import BoundedChangeList, Choice, Group, database_choices
 from django_dhara.admin.objects import load_objects
 from django_dhara.admin.queue_pages.queue_data import make_key
-from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.operations import CANCEL, RETRY, VERBS
 from django_dhara.admin.task_page import task_data
@@ -376,19 +374,3 @@ def _timing_cell(task: Any) -> SafeString | str:
     else:
         label, when = _("ended"), task.finished_at
     return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(when, task.now))
-
-
-class TaskListAdmin(ReadOnlyAdmin):
-    """The list of tasks in Django's admin."""
-
-    # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
-    list_display = ("function",)
-    changelist_class = TaskChangeList
-    list_filter = ()
-    ordering = ("-id",)
-    actions = None
-    search_help_text = gettext_lazy("Search for a value such as 26, or for terms such as order_id=26 state:dead")
-    change_list_template = "admin/dhara/task/list.html"
-
-    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        return super().get_queryset(request).defer(*task_data.LARGE_COLUMNS)

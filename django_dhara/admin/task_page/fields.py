@@ -23,10 +23,10 @@ from django_dhara.admin.text import (
     colored_label,
     error_name,
     exact_time_html,
-    first_line,
     format_duration,
     format_name,
     is_stop,
+    message_context,
     state_badge,
     state_look,
     visible,
@@ -43,43 +43,42 @@ SHORT_RETRY_SECONDS = 60
 _TASK_ID = re.compile(r"(?<=task )([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
 
 
-def status_context(scene: TaskData) -> dict[str, Any]:
+def status_context(data: TaskData) -> dict[str, Any]:
     """Return the template context for the status section, which refreshes automatically."""
-    task: Any = scene.task
+    task: Any = data.task
     is_running = task.state == State.RUNNING
-    look = ("pending", "‖", _("Paused")) if scene.is_paused and task.state == State.PENDING else None
+    look = ("pending", "‖", _("Paused")) if data.is_paused and task.state == State.PENDING else None
     kind, sign, label = look or state_look(task.shown_state)
     return {
         "badge": colored_label(kind, sign, label),
         "status_kind": kind,
-        "status_sentences": [*timeline.describe_status(scene)],
+        "status_sentences": [*timeline.describe_status(data)],
         "gauge": live.parse_progress(task.progress_text) if is_running else None,
     }
 
 
-def page_context(scene: TaskData) -> dict[str, Any]:
+def page_context(data: TaskData) -> dict[str, Any]:
     """Return the template context for a task's detail page."""
     return {
-        "data": scene,
-        "heading": scene.calls[scene.task.id].html,
-        **status_context(scene),
-        "timeline": [(event, exact_time_html(event.when, scene.now)) for event in timeline.build_timeline(scene)],
-        "details": [*_detail_rows(scene)],
-        "arguments": next((document for document in scene.documents if document.name == "payload"), None),
-        "documents": [document for document in scene.documents if document.name != "payload"],
-        "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
-        "has_stopped": any(map(timeline.has_stopped, scene.attempts)),
+        "data": data,
+        "heading": data.calls[data.task.id].html,
+        **status_context(data),
+        "timeline": [(event, exact_time_html(event.when, data.now)) for event in timeline.build_timeline(data)],
+        "details": [*_detail_rows(data)],
+        "arguments": next((document for document in data.documents if document.name == "payload"), None),
+        "documents": [document for document in data.documents if document.name != "payload"],
+        "attempts": [_format_attempt(data, attempt) for attempt in reversed(data.attempts)],
+        "has_stopped": any(map(timeline.has_stopped, data.attempts)),
         "warnings": [
-            _format_warning(scene, warning)
-            for warning in logs.display_warnings(scene.task, cut=scene.task.secrets.mask)
+            _format_warning(data, warning) for warning in logs.display_warnings(data.task, cut=data.task.secrets.mask)
         ],
-        "short_retries": _describe_short_retries(scene),
-        "is_erased": own_retention(scene.task).erased,
+        "short_retries": _describe_short_retries(data),
+        "is_erased": own_retention(data.task).erased,
         "children": [
-            (scene.calls.get(id_, ShownCall(path)).link(scene.site, id_), state_badge(state))
-            for id_, path, state in scene.children[:MAX_CHILDREN]
+            (data.calls.get(id_, ShownCall(path)).link(data.site, id_), state_badge(state))
+            for id_, path, state in data.children[:MAX_CHILDREN]
         ],
-        "more_children": len(scene.children) > MAX_CHILDREN,
+        "more_children": len(data.children) > MAX_CHILDREN,
     }
 
 
@@ -96,14 +95,12 @@ def _describe_short_retries(data: TaskData) -> dict[str, Any] | None:
 
 
 def _format_attempt(data: TaskData, attempt: Any) -> dict[str, Any]:
-    message = first_line(attempt.message_text)
     return {
         "number": None if timeline.is_given_up(attempt) else attempt.number,
         "is_anew": attempt.pk in timeline.restarted_attempt_ids(data),
         "ended": timeline.outcome_label(attempt),
         "error_class": format_name(error_name(attempt.error_class)),
-        "message": message,
-        "rest": visible_lines(attempt.message_text) if message != attempt.message_text.strip() else "",
+        **message_context(attempt.message_text),
         "when": exact_time_html(attempt.ended_at, data.now),
         "seconds": timeline.format_run_time(attempt),
         "worker": timeline.worker_link(data, attempt.worker_id),
@@ -198,14 +195,12 @@ def _retention_rows(task: Any) -> Iterator[tuple[str, Any]]:
     if keep is not None:
         is_exact = task.state == State.COMPLETED and task.idempotency_key is None
         yield _("Kept for") if is_exact else _("Kept for at least"), format_period(keep)
-    if erase:
-        yield _("Arguments and result"), _("Erased") if erased else _describe_pending_erasure(task)
-
-
-def _describe_pending_erasure(task: Any) -> str:
-    if task.state == State.COMPLETED:
-        return _("Will be erased once no other task needs them")
-    return _("Will be erased once the task completes")
+    if erase and erased:
+        yield _("Arguments and result"), _("Erased")
+    elif erase and task.state == State.COMPLETED:
+        yield _("Arguments and result"), _("Will be erased once no other task needs them")
+    elif erase:
+        yield _("Arguments and result"), _("Will be erased once the task completes")
 
 
 def _filter_link(data: TaskData, **parameters: str) -> SafeString | str:

@@ -46,15 +46,10 @@ def render_tree(value: Any) -> SafeString:
     if _is_branch(value):
         return _render_children(value, 0, MAX_VALUES)
     if isinstance(value, str) and "\n" in value:
-        return _render_lines(value)
+        shown = value if len(value) <= MAX_LINES_LENGTH else value[:MAX_LINES_LENGTH] + "…"
+        lines = visible_lines(shown.replace("\r\n", "\n"))
+        return format_html('<pre class="dhara-code dhara-lines" tabindex="0">{}</pre>', lines)
     return format_html('<ul class="dhara-json"><li>{}</li></ul>', _render_leaf(value))
-
-
-def _render_lines(text: str) -> SafeString:
-    shown = text if len(text) <= MAX_LINES_LENGTH else text[:MAX_LINES_LENGTH] + "…"
-    return format_html(
-        '<pre class="dhara-code dhara-lines" tabindex="0">{}</pre>', visible_lines(shown.replace("\r\n", "\n"))
-    )
 
 
 def _is_branch(value: Any) -> bool:
@@ -101,19 +96,13 @@ def _render_leaf(value: Any) -> SafeString:
         case _Number():
             return format_html('<span class="dhara-number">{}</span>', truncate(value, MAX_STRING_LENGTH))
         case str():
-            return _render_string(value)
+            html = format_html('<bdi class="dhara-string">"{}"</bdi>', truncate(value, MAX_STRING_LENGTH))
+            is_cut = len(value) > MAX_STRING_LENGTH
+            return with_note(html, _("text of %s characters") % format_number(len(value))) if is_cut else html
         case dict() | list():
             return format_html('<span class="dhara-quiet">{}</span>', "{}" if isinstance(value, dict) else "[]")
         case _:
             return format_html('<span class="dhara-word">{}</span>', json.dumps(value))
-
-
-def _render_string(value: str) -> SafeString:
-    html = format_html('<bdi class="dhara-string">"{}"</bdi>', truncate(value, MAX_STRING_LENGTH))
-    if len(value) <= MAX_STRING_LENGTH:
-        return html
-    size = _("text of %s characters") % format_number(len(value))
-    return with_note(html, size)
 
 
 def _describe_size(value: dict[str, Any] | list[Any]) -> str:

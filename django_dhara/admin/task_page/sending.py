@@ -65,7 +65,9 @@ class SendMessage(ActionOnTask):
     def form(self) -> MessageForm:
         if database_for_backend(self.task.backend) != self.database:
             raise Refusal(unknown_backend_message().format(self.task.backend))
-        return MessageForm(self.data, initial=_initial_values(self.task))
+        wait = waiting.waits_of(sql.on(self.database), [self.task]).get(self.task.pk)
+        initial = {"name": wait.record.name} if wait and wait.record.kind == StepKind.MESSAGE else {}
+        return MessageForm(self.data, initial=initial)
 
     def context(self) -> dict[str, Any]:
         return {"title": _("Send a message"), "function": load_call(self.task).html, "trail": self.trail}
@@ -88,8 +90,3 @@ class SendMessage(ActionOnTask):
         # The entry leaves out the value, because the log is neither redacted nor pruned.
         entries = [audit.entry_for(task, f"Sent the message “{name}”.")] if answer == "sent" or is_kept else []
         return Result((_KEPT if is_kept else _ANSWERS[answer]) % name, entries, is_complete=not is_kept)
-
-
-def _initial_values(task: Any) -> dict[str, str]:
-    wait = waiting.waits_of(sql.on(task.database), [task]).get(task.pk)
-    return {"name": wait.record.name} if wait and wait.record.kind == StepKind.MESSAGE else {}

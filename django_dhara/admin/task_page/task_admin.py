@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
+from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy
 
@@ -20,7 +21,7 @@ from django_dhara.admin.registration import replace_stand_in
 from django_dhara.admin.run_pages.correcting import Correct, correct_url
 from django_dhara.admin.run_pages.views import RunAdmin, RunAgain, RunTask
 from django_dhara.admin.task_list.actions import ChangeOne, change_in_list
-from django_dhara.admin.task_list.change_list import TaskListAdmin
+from django_dhara.admin.task_list.change_list import TaskChangeList
 from django_dhara.admin.task_list.operations import (
     BUTTONS,
     CANCEL,
@@ -45,7 +46,14 @@ from django_dhara.operate.jobs import preview_cancel, read_ended_job
 from django_dhara.states import REVIVABLE, State, StepKind
 
 
-class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, TaskListAdmin, DetailAdmin):
+class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, DetailAdmin):
+    # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
+    list_display = ("function",)
+    changelist_class = TaskChangeList
+    ordering = ("-id",)
+    actions = None
+    search_help_text = gettext_lazy("Search for a value such as 26, or for terms such as order_id=26 state:dead")
+    change_list_template = "admin/dhara/task/list.html"
     change_form_template = "admin/dhara/task/page.html"
     escaped_fields = ("function", "queue", "backend")
     bypassed = (*ReadOnlyAdmin.bypassed, "actions", "list_display", "list_filter", "list_per_page")
@@ -67,13 +75,15 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
         css: ClassVar = {"all": ("dhara/task.css", "dhara/log.css")}
         js = ("dhara/task.js",)
 
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        return super().get_queryset(request).defer(*task_data.LARGE_COLUMNS)
+
     # The detail page of a task
 
     def detail_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         full_task = task_data.reload(task, task_data.with_documents(Task.objects.all()))
-        data = task_data.load_page_data(
-            task.database, full_task, self.admin_site.name, may_see_logs=self.may_see_logs(request)
-        )
+        may_see_logs = self.may_see_logs(request)
+        data = task_data.load_page_data(full_task, self.admin_site.name, may_see_logs=may_see_logs)
         handlers = failure_handlers(task.database, [task.pk] if full_task.state in REVIVABLE else [])
         references = data.calls[task.pk].objects
         objects = load_objects(request, self.admin_site, references)
@@ -90,9 +100,7 @@ class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmi
             "history": self.object_url(task.pk, "history"),
             **self._actions_context(request, data),
             **fields.page_context(data),
-            **step_list.steps_context(
-                data, request.GET.get(step_list.PARAMETER, ""), may_see_logs=self.may_see_logs(request)
-            ),
+            **step_list.steps_context(data, request.GET.get(step_list.PARAMETER, ""), may_see_logs=may_see_logs),
             **self.live_context(request, full_task),
             **self.log_context(request, full_task),
         }

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.conf import settings
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.utils import quote
 from django.db.models import Func, IntegerField
@@ -121,8 +120,6 @@ class TaskData:
     step_count: int = 0
     corrections: Sequence[corrections.Correction] = ()
     documents: Sequence[Document] = ()
-    #: Whether the task's backend is in this project's TASKS setting.
-    backend_known: bool
     #: The calls of the task, its parent and its children.
     calls: Mapping[UUID, ShownCall] = field(default_factory=dict)
 
@@ -137,13 +134,10 @@ class TaskData:
         task = registry.find(self.task.function) if self.task.line else None
         return any(limit.give_up_after for limit in getattr(task, "limits", ()))
 
-    def url(self, model: str, key: object) -> str:
-        """Return the URL of the page of a worker, a queue or a limit, or "" if the site does not have that page."""
-        return links.admin_url(self.site, f"{model}_change", key)
-
     def link(self, model: str, name: str, text: str = "") -> SafeString | str:
         """Return a link to a queue or a limit of the task's backend."""
-        return links.link_or_text(self.url(model, quote(make_key(self.task.backend, name))), text or format_name(name))
+        url = links.admin_url(self.site, f"{model}_change", quote(make_key(self.task.backend, name)))
+        return links.link_or_text(url, text or format_name(name))
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:
@@ -182,16 +176,19 @@ def reload(task: Any, tasks: Any) -> Any:
     return row
 
 
-def load_page_data(alias: str, task: Any, site: str, *, may_see_logs: bool) -> TaskData:
+def load_page_data(task: Any, site: str, *, may_see_logs: bool) -> TaskData:
     """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
-    attempts, children = list(_load_attempts(alias, task.id)), _load_children(alias, task)
+    alias, total = task.database, Func(function="count", template="count(*) OVER ()", output_field=IntegerField())
+    attempts = list(attempts_of(alias, task.id).annotate(total_count=total)[: MAX_ATTEMPTS_SHOWN + 1])
+    all_children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
+    children = list(all_children.values_list("id", "function", badge_state())[: MAX_CHILDREN + 1])
     mask_secrets(alias, task, attempts, may_see_logs=may_see_logs)
     if task.result_text and task.result_size <= MAX_TREE_LENGTH:
         task.result_text = logs.display_result(task.function, task.result_text, may_see_logs=may_see_logs)
         task.result_size = len(task.result_text)
     related_ids = [*(child[0] for child in children), *filter(None, [task.parent_id])]
     return replace(
-        load_refresh_data(alias, task, site, attempts),
+        load_refresh_data(task, site, attempts),
         attempts=attempts[:MAX_ATTEMPTS_SHOWN][::-1],
         more_attempts=attempts[0].total_count - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
         entries=(entries := audit.get_log_entries(Task, str(task.id), MAX_LOG_ENTRIES)) and entries[::-1],
@@ -226,16 +223,11 @@ def mask_secrets(alias: str, task: Any, attempts: Iterable[Any], *, may_see_logs
         mask(attempt, "trace", "trace_size", partial(logs.display_traceback, task.function, may_see_logs=may_see_logs))
 
 
-def load_refresh_data(alias: str, task: Any, site: str, attempts: Sequence[Attempt] = ()) -> TaskData:
+def load_refresh_data(task: Any, site: str, attempts: Sequence[Attempt] = ()) -> TaskData:
     """Load only the data needed to refresh the status section. This takes just a few small queries."""
-    return TaskData(
-        task=task,
-        site=site,
-        now=task.now,
-        workers=_load_workers(alias, task, attempts),
-        **_waiting_reasons(alias, task),
-        backend_known=task.backend in getattr(settings, "TASKS", {}),
-    )
+    worker_ids = {attempt.worker_id for attempt in attempts} | ({task.worker_id} if task.worker_id else set())
+    workers = Worker.objects.using(task.database).in_bulk(worker_ids)
+    return TaskData(task=task, site=site, now=task.now, workers=workers, **_waiting_reasons(task.database, task))
 
 
 def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
@@ -312,11 +304,6 @@ def load_document_text(alias: str, task: Any, name: str, *, may_see_logs: bool) 
     return logs.display_result(function, text, may_see_logs=may_see_logs) if name == "result" else text
 
 
-def _load_attempts(alias: str, id_: UUID) -> Any:
-    total = Func(function="count", template="count(*) OVER ()", output_field=IntegerField())
-    return attempts_of(alias, id_).annotate(total_count=total)[: MAX_ATTEMPTS_SHOWN + 1]
-
-
 def attempts_of(alias: str, id_: UUID) -> Any:
     """Return a task's attempts, newest first, with their messages and tracebacks truncated."""
     attempts = Attempt.objects.using(alias).filter(task_id=id_).defer("traceback", "message").order_by("-id")
@@ -325,13 +312,3 @@ def attempts_of(alias: str, id_: UUID) -> Any:
         trace=Right("traceback", MAX_TRACEBACK_LENGTH),
         trace_size=Length("traceback"),
     )
-
-
-def _load_workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mapping[UUID, Worker]:
-    ids = {attempt.worker_id for attempt in attempts} | ({task.worker_id} if task.worker_id else set())
-    return Worker.objects.using(alias).in_bulk(ids)
-
-
-def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
-    children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
-    return list(children.values_list("id", "function", badge_state())[: MAX_CHILDREN + 1])

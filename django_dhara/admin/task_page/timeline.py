@@ -1,7 +1,4 @@
-"""Describes a task's status in sentences, and builds its timeline.
-
-The `scene` parameter of these functions is the `TaskData` that was loaded for the task's page.
-"""
+"""Describes a task's status in sentences, and builds its timeline."""
 
 from __future__ import annotations
 
@@ -11,6 +8,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django.conf import settings
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -68,24 +66,24 @@ class Event(NamedTuple):
     detail: SafeString | str = ""
 
 
-def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
+def describe_status(data: TaskData) -> Iterator[SafeString | str]:
     """Yield sentences that describe a task's status and what it is waiting for."""
-    match scene.task.state:
-        case _ if scene.wait:
-            yield from _describe_wait(scene, scene.wait)
+    match data.task.state:
+        case _ if data.wait:
+            yield from _describe_wait(data, data.wait)
         case State.PENDING:
-            yield _("Due, but paused.") if scene.is_paused else _describe_pending(scene)
+            yield _("Due, but paused.") if data.is_paused else _describe_pending(data)
         case State.HELD:
-            yield from _describe_held(scene)
+            yield from _describe_held(data)
         case State.RUNNING:
-            yield from _describe_running(scene)
+            yield from _describe_running(data)
         case State.DEAD:
-            yield from _describe_dead(scene)
+            yield from _describe_dead(data)
         case State.COMPLETED | State.CANCELED:
-            yield _describe_job(scene) if scene.task.shown_state in Job.values else _describe_ended(scene)
-    yield from _describe_end_reason(scene) if scene.task.finished_at else _describe_warnings(scene)
-    if not scene.backend_known:
-        yield format_html(unknown_backend_message(), format_name(scene.task.backend))
+            yield _describe_job(data) if data.task.shown_state in Job.values else _describe_ended(data)
+    yield from _describe_end_reason(data) if data.task.finished_at else _describe_warnings(data)
+    if data.task.backend not in getattr(settings, "TASKS", {}):
+        yield format_html(unknown_backend_message(), format_name(data.task.backend))
 
 
 def _describe_wait(data: TaskData, wait: Wait) -> Iterator[SafeString | str]:
@@ -255,23 +253,23 @@ def _describe_ended(data: TaskData) -> SafeString:
     )
 
 
-def worker_link(scene: TaskData, id_: UUID | None) -> SafeString | str:
+def worker_link(data: TaskData, id_: UUID | None) -> SafeString | str:
     """Return a worker's name as a link to its page, or just its id if the worker's record no longer exists."""
-    worker = scene.workers.get(id_) if id_ else None
+    worker = data.workers.get(id_) if id_ else None
     if worker is None:
         return format_html(_("worker {}"), str(id_)[:8]) if id_ else "–"
-    return worker_name(worker, scene.url("worker", worker.pk))
+    return worker_name(worker, links.admin_url(data.site, "worker_change", worker.pk))
 
 
-def build_timeline(scene: TaskData) -> list[Event]:
+def build_timeline(data: TaskData) -> list[Event]:
     """Return the task's past and upcoming events, oldest first."""
     events = [
-        *_enqueue_events(scene),
-        *_attempt_events(scene),
-        *_current_run_events(scene),
-        *_user_action_events(scene),
-        *_correction_events(scene),
-        *_final_events(scene),
+        *_enqueue_events(data),
+        *_attempt_events(data),
+        *_current_run_events(data),
+        *_user_action_events(data),
+        *_correction_events(data),
+        *_final_events(data),
     ]
     return sorted(events, key=lambda event: event.when)
 
@@ -287,12 +285,12 @@ def _enqueue_events(data: TaskData) -> Iterator[Event]:
     yield Event(task.enqueued_at, "pending", _("Enqueued"), detail)
 
 
-def restarted_attempt_ids(scene: TaskData) -> set[int]:
+def restarted_attempt_ids(data: TaskData) -> set[int]:
     """Return the ids of the attempts that directly follow a manual retry, which restarts the numbering at 1.
 
     Under a breaker, an equal number proves nothing, since a failed probe uses no attempt.
     """
-    pairs, has_probes = pairwise(scene.attempts), scene.has_breaker
+    pairs, has_probes = pairwise(data.attempts), data.has_breaker
     return {later.pk for earlier, later in pairs if later.number + has_probes <= earlier.number}
 
 
@@ -368,11 +366,11 @@ def _correction_events(data: TaskData) -> Iterator[Event]:
         yield Event(correction.at, "person", _("Corrected and retried"), detail)
 
 
-def is_run_at_unset(scene: TaskData) -> bool:
+def is_run_at_unset(data: TaskData) -> bool:
     """Return whether `run_at` is only a placeholder: the task waits without a timeout, or was canceled in a wait."""
-    if scene.wait:
-        return scene.wait.deadline is None
-    return bool(scene.step_count and scene.task.finished_at and scene.task.run_at > scene.task.finished_at)
+    if data.wait:
+        return data.wait.deadline is None
+    return bool(data.step_count and data.task.finished_at and data.task.run_at > data.task.finished_at)
 
 
 def _final_events(data: TaskData) -> Iterator[Event]:

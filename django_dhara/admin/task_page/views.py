@@ -39,18 +39,15 @@ class ShowStack(ActionOnTask):
 class TaskPageAdmin(ReadOnlyAdmin):
     """Provides the download, refresh and stack views for a task's detail page."""
 
-    def may_see_stacks(self, request: HttpRequest) -> bool:
-        return self.may(request, ShowStack.permission)
-
     def live_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         """Return the context for the sections that refresh automatically: the status and the stack."""
         command_id = request.GET.get(STACK_PARAMETER, "")
         stack = None
-        if command_id.isdecimal() and len(command_id) < 19 and self.may_see_stacks(request):
+        if command_id.isdecimal() and len(command_id) < 19 and self.offers(request, "stack"):
             stack = live.get_stack(task.database, task.pk, int(command_id), task.function)
         return {
             "is_running": task.state == State.RUNNING,
-            "may_see_stacks": self.may_see_stacks(request),
+            "may_see_stacks": self.offers(request, "stack"),
             "stack": stack,
             "mark": live.reload_marker(task),
             "progress_seconds": live.refresh_interval(task),
@@ -73,13 +70,13 @@ class TaskPageAdmin(ReadOnlyAdmin):
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """Render only the status section of a task's page. The page polls this view until the task has finished."""
         task = task_data.reload(self._get_viewable_task(request, task_id), live.with_progress(Task.objects.all()))
-        data = task_data.load_refresh_data(task.database, task, self.admin_site.name)
+        data = task_data.load_refresh_data(task, self.admin_site.name)
         context = {**fields.status_context(data), **self.live_context(request, task)}
         return self._render_fragment(request, "live", task, context)
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
         """Render the stack that the worker sent, or a notice that the worker has not responded yet."""
-        if not self.may_see_stacks(request):
+        if not self.offers(request, "stack"):
             raise PermissionDenied
         task = self._get_viewable_task(request, task_id)
         stack = live.get_stack(task.database, task.pk, command, task.function)
