@@ -79,7 +79,7 @@ class ArgumentField(forms.CharField):
             strip=False,
             required=not (is_optional or (stored and not text)),
             widget=self.input.widget(text, placeholder),
-            help_text=" ".join(filter(None, [_with_period(description), hint])),
+            help_text=" ".join(filter(None, [_with_period(description), str(hint)])),
         )
 
     @property
@@ -195,7 +195,7 @@ class ArgumentField(forms.CharField):
         if self.is_variadic and not isinstance(
             value, list if self.parameter.kind is Parameter.VAR_POSITIONAL else dict
         ):
-            raise ValidationError(self.input.hint)
+            raise ValidationError(str(self.input.hint))
         converted, previous = convert_argument(value, self.parameter, self.annotation, self.stored), None
         with suppress(InvalidEdit):  # the stored value no longer fits
             previous = self.stored and self.stored.restore(self.parameter, self.declared)

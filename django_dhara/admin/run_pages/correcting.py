@@ -79,10 +79,10 @@ class Correct(ActionOnOriginal):
     def is_ready(self) -> bool:
         return bool(self.function and self.version) and self.arguments.is_valid() and self.form.is_valid()
 
-    def own_context(self) -> dict[str, Any]:
-        row = self.original
+    def context(self) -> dict[str, Any]:
+        context, row = super().context(), self.original
         refusal = find_refusal(self.database, row.pk, row.lease, read_note(row.pk, row.payload_text))
-        return {
+        return context | {
             "title": _("Correct and retry"),
             "hidden": {"version": self.version},
             "is_unreadable": self.stored is None,

@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
+from functools import cached_property
 from inspect import Parameter
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin
@@ -55,10 +56,7 @@ class Input:
 
     #: Whether the annotation allows None.
     is_optional = False
-
-    @property
-    def hint(self) -> str:
-        return _('Text, a number, true, false, or JSON such as [1, 2] or {"size": 3}.')
+    hint: Any = gettext_lazy('Text, a number, true, false, or JSON such as [1, 2] or {"size": 3}.')
 
     def widget(self, text: str, default: str) -> forms.Widget:
         """Return a widget for the initial `text`. `default` describes what an empty field stands for."""
@@ -109,7 +107,7 @@ class TextInput(Input):
     def __init__(self, cls: type) -> None:
         self.cls = cls
 
-    @property
+    @cached_property
     def hint(self) -> str:
         if issubclass(self.cls, Model):
             return _("The id of the %s.") % self.cls._meta.verbose_name  # noqa: SLF001 - a documented API
@@ -193,16 +191,14 @@ class UnionInput(Input):
 class ChoiceInput(Input):
     """A field for a bool, an enum or a `Literal`."""
 
+    hint = ""
+
     def __init__(self, labels: Iterable[tuple[Any, Any]]) -> None:
         self.choices = [*labels]
         self.labels = {self.to_text(to_plain(value)): label for value, label in self.choices}
 
     def describe(self, default: Any) -> str:
         return str(next((label for value, label in self.choices if value == default), default))
-
-    @property
-    def hint(self) -> str:
-        return ""
 
     def widget(self, text: str, default: str) -> forms.Widget:
         labels = {"": default or "---------", **self.labels, **({"null": _("None")} if self.is_optional else {})}
@@ -212,12 +208,10 @@ class ChoiceInput(Input):
 class ListInput(Input):
     """A field for a list or a set. It also accepts items that are separated by commas."""
 
+    hint = gettext_lazy("Values separated by commas, or a JSON list.")
+
     def __init__(self, item: Input) -> None:
         self.item = item
-
-    @property
-    def hint(self) -> str:
-        return _("Values separated by commas, or a JSON list.")
 
     def to_json(self, text: str) -> Any:
         if (
@@ -226,13 +220,10 @@ class ListInput(Input):
             or self.means_none(text.strip())
         ):
             return parse_json(text)
-        items, takes_text = (
-            self.split(text),
-            type(self.item) in (Input, ChoiceInput, UnionInput) or self._item_classes == {str},
-        )
+        takes_text = type(self.item) in (Input, ChoiceInput, UnionInput) or self._item_classes == {str}
         return [
             str(item) if takes_text and isinstance(item, user_text.Quoted) else self.item.to_json(item)
-            for item in items
+            for item in self.split(text)
         ]
 
     @property
@@ -255,9 +246,7 @@ class ListInput(Input):
 class WordsInput(ListInput):
     """A field for `*args`. It accepts words as on a command line, since that is what a management command takes."""
 
-    @property
-    def hint(self) -> str:
-        return _("Further arguments, separated by spaces, or a JSON list.")
+    hint = gettext_lazy("Further arguments, separated by spaces, or a JSON list.")
 
     def split(self, text: str) -> list[str]:
         return user_text.split_words(text)
@@ -269,7 +258,7 @@ class ObjectInput(Input):
     def __init__(self, keys: Iterable[str] = ()) -> None:
         self.keys = [*keys]
 
-    @property
+    @cached_property
     def hint(self) -> str:
         if self.keys:
             return _("A JSON object with these keys: %s.") % ", ".join(self.keys)

@@ -213,11 +213,7 @@ class ActionOnOriginal(RunTask):
             **warnings,
             "is_unwarned": row.state in REVIVABLE and not any(warnings.values()),
             "handlers": show_handlers(self.database, failure_handlers(self.database, [row.pk])),
-            **self.own_context(),
         }
-
-    def own_context(self) -> dict[str, Any]:
-        raise NotImplementedError
 
 
 class RunAgain(ActionOnOriginal):
@@ -227,9 +223,9 @@ class RunAgain(ActionOnOriginal):
         with hooks.replaying(dict.fromkeys(hooks.TENANT_HOOKS)):  # the tenant and the locale are the original's
             return super().respond()
 
-    def own_context(self) -> dict[str, Any]:
+    def context(self) -> dict[str, Any]:
         row = self.original
-        return {
+        return super().context() | {
             "title": _("Edit and run again"),
             "notices": [*_describe_original(row, self.stored)],
             "copying": [*describe_copying(self.database, [row.pk])],
@@ -245,18 +241,14 @@ class RunAgain(ActionOnOriginal):
         if slot := parse_slot(original.metadata):  # the copy does the work of the same period
             copy.update(metadata=(copy.values_list("metadata", flat=True).get() or {}) | as_metadata(slot))
         if "unwarned" in self.request.POST:
-            _refuse_repeat(self.database, original.pk, UUID(str(task.pk)))
+            refuse_repeats(self.database, [original.pk], [UUID(str(task.pk))])
+            if not Row.objects.using(self.database).filter(pk=original.pk, state__in=REVIVABLE).exists():
+                raise UnexpectedRepeat
         changes = f"Changed: {', '.join(self.arguments.changed_data) or 'nothing'}."
         return [
             audit.entry_for(task, f"Started by hand from task {original.pk}. {changes}", ADDITION),
             audit.entry_for(original, f"Run again as task {task.pk}. {changes}"),
         ]
-
-
-def _refuse_repeat(alias: str, original_id: UUID, copy_id: UUID) -> None:
-    refuse_repeats(alias, [original_id], [copy_id])
-    if not Row.objects.using(alias).filter(pk=original_id, state__in=REVIVABLE).exists():
-        raise UnexpectedRepeat
 
 
 def _function_row(task: Any) -> dict[str, Any]:
