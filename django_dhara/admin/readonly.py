@@ -11,7 +11,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.utils import unquote
 from django.core import checks
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
-from django.db.models import Model, QuerySet
+from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -47,7 +47,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     sortable_by = ()
     change_list_template = "admin/dhara/list/base.html"
     object_history_template = "admin/dhara/history.html"
-    #: The fields in which `escape_object()` escapes invisible characters.
+    #: The fields in which `get_object()` escapes invisible characters, because Django's own templates do not.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
     #: The options and methods of `ModelAdmin` that some of the pages do not use. Overriding one gives a warning.
     bypassed: ClassVar[tuple[str, ...]] = (
@@ -214,10 +214,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         def look(alias: str) -> Any:
             if obj := self.get_queryset(request).using(alias).filter(pk=key).first():
                 obj.database = alias
+                for field in self.escaped_fields:
+                    setattr(obj, field, visible(getattr(obj, field)))
             return obj
 
-        obj = shards.search(shards.databases_to_search(key, request.GET.get(databases.PARAMETER, "")), look)
-        return obj and self.escape_object(obj)
+        return shards.search(shards.databases_to_search(key, request.GET.get(databases.PARAMETER, "")), look)
 
     def render_page(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> TemplateResponse:
         """Render a template with the context that the admin's base templates need."""
@@ -248,12 +249,6 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """Redirect to `url`, or else to the list page, and show the text `message` there as a warning."""
         self.message_user(request, message, messages.WARNING)
         return HttpResponseRedirect(url or self.changelist_url)
-
-    def escape_object(self, row: Model) -> Model:
-        """Escape invisible characters in an object's fields, because Django's own templates do not escape them."""
-        for field in self.escaped_fields:
-            setattr(row, field, visible(getattr(row, field)))
-        return row
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":

@@ -206,6 +206,8 @@ class TokenAdmin(ReadOnlyAdmin):
     scopes_ = column(gettext_lazy("scopes"), lambda token: ", ".join(map(visible, token.scopes)))
     queues_ = column(gettext_lazy("queues"), lambda token: format_names(token.queues) or _("all"))
     created_ = column(gettext_lazy("created"), lambda token: relative_time_html(token.created_at, token.now))
+    expires_ = column(gettext_lazy("expires"), lambda token: _time_or_never(token.expires_at, token.now))
+    used_ = column(gettext_lazy("last used"), lambda token: _time_or_never(token.used_at, token.now))
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, token: Any) -> SafeString:
@@ -216,16 +218,12 @@ class TokenAdmin(ReadOnlyAdmin):
             return colored_label("canceled", "■", _("Expired"))
         return colored_label("completed", "✓", _("Valid"))
 
-    @admin.display(description=gettext_lazy("expires"))
-    def expires_(self, token: Any) -> SafeString | str:
-        return relative_time_html(token.expires_at, token.now) if token.expires_at else _("never")
-
-    @admin.display(description=gettext_lazy("last used"))
-    def used_(self, token: Any) -> SafeString | str:
-        return relative_time_html(token.used_at, token.now) if token.used_at else _("never")
-
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         return AddToken(self, request).respond()
+
+
+def _time_or_never(when: datetime | None, now: datetime) -> str:
+    return relative_time_html(when, now) if when else _("never")
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:

@@ -59,11 +59,11 @@ def _read(token: str) -> tuple[Report, str]:
 
 
 def _respond(request: HttpRequest, report: Report, success_url: str, render_page: PageRenderer) -> HttpResponse:
-    format_, response = _format(request), HttpResponse()
+    format_ = _format(request)
     if format_ == "fragment":
         return _fragment(request, report, success_url)
     if format_ == "json":
-        response = JsonResponse(report.as_json())
+        response: HttpResponse = JsonResponse(report.as_json())
     elif success_url and report.status == "succeeded":
         return HttpResponseRedirect(success_url)
     else:

@@ -164,12 +164,9 @@ def spread_labels(ends: Iterable[AxisLabel]) -> list[AxisLabel]:
     for label in sorted(ends):
         min_y = labels[-1].y + TEXT_HEIGHT if labels else TEXT_HEIGHT / 2
         labels.append(label._replace(y=max(label.y, min_y)))
-    overflow = labels[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if labels else 0
-    if overflow > 0:
-        for index in range(len(labels) - 1, -1, -1):
-            max_y = HEIGHT - TEXT_HEIGHT / 3 - TEXT_HEIGHT * (len(labels) - 1 - index)
-            labels[index] = labels[index]._replace(y=min(labels[index].y, max_y))
-    return labels
+    lowest = HEIGHT - TEXT_HEIGHT / 3
+    max_ys = (lowest - TEXT_HEIGHT * labels_below for labels_below in reversed(range(len(labels))))
+    return [label._replace(y=min(label.y, max_y)) for label, max_y in zip(labels, max_ys, strict=True)]
 
 
 #: The SVG definition of the hatching pattern. A page with charts includes it once.

@@ -83,14 +83,13 @@ class Replay(Action):
                 "call replay() in a shell."
             )
             raise Refusal(message % format_number(MAX_REPLAYED))
+        if not self.count and self._count_missing(_ALL_HOURS):
+            raise Refusal(
+                _("No events were sent. This subscriber lacks only older ones, so choose a longer time range.")
+            )
         if not self.count:
-            raise Refusal(self._explain_nothing())
+            raise Refusal(_("No events were sent, because this subscriber lacks none of the stored events."))
         return "confirmed" in self.request.POST
-
-    def _explain_nothing(self) -> str:
-        if self._count_missing(_ALL_HOURS):
-            return _("No events were sent. This subscriber lacks only older ones, so choose a longer time range.")
-        return _("No events were sent, because this subscriber lacks none of the stored events.")
 
     def context(self) -> dict[str, Any]:
         text = _(

@@ -94,7 +94,6 @@ class EventAdmin(NamedAdmin):
             "now": now,
             "problem": visible(subscriptions.problem),
             "subscribers": [self._subscriber_row(path, alias) for path in subscribers],
-            "backend": format_name(backend),
             "is_kept": has_arguments,
             "form": ReplayForm(subscribers) if can_replay else None,
             "replay": self.object_url(quote(key), "replay"),

@@ -29,16 +29,12 @@ MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 MAX_STATUS_LENGTH = 24
 
 
-def diagram_context(graph: Graph, task: str, site: str, alias: str | None = None) -> dict[str, Any]:
-    """Return the template context for the diagram of the flow that `task` belongs to.
-
-    Args:
-        alias: the database from which to read the arguments of the tasks that have a box to themselves.
-    """
+def diagram_context(graph: Graph, task: str, site: str, alias: str) -> dict[str, Any]:
+    """Return the template context for the diagram of the flow that `task` belongs to."""
     diagram = layout.lay_out(steps.build_steps(graph, task))
     numbers = {step: number for number, step in enumerate(diagram.corners, 1)}
     single_ids = {step: step.members[0].id for step in numbers if steps.count_by_state(step.members).total() == 1}
-    calls = {str(id_): call for id_, call in load_calls(alias, single_ids.values()).items()} if alias else {}
+    calls = {str(id_): call for id_, call in load_calls(alias, single_ids.values()).items()}
     boxes = [
         {
             **_with_call(_box_context(step, task, site, graph), calls.get(single_ids.get(step, ""))),

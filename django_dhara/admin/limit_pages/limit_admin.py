@@ -90,9 +90,7 @@ class LimitAdmin(NamedAdmin):
             ],
             "has_backends": len(summaries) > 1,
             "paused": [
-                self._paused_function_row(request, alias, paused_function, now)
-                for backend_summary in summaries
-                for paused_function in backend_summary.paused_functions
+                self._paused_row(alias, each, now) for summary in summaries for each in summary.paused_functions
             ],
             "action_urls": {
                 verb: links.with_query(links.admin_url(site, f"limit_{verb}_function"), query) for verb in verbs
@@ -132,10 +130,7 @@ class LimitAdmin(NamedAdmin):
             "now": now,
             "limit": limit_text.limit_context(limit, now, site),
             "functions": [self._function_link(alias, function) for function in limit.functions],
-            "paused": [
-                self._paused_function_row(request, alias, function_pause, now)
-                for function_pause in detail.paused_functions
-            ],
+            "paused": [self._paused_row(alias, each, now) for each in detail.paused_functions],
             "paused_queues": [*map(format_name, detail.paused_queues)],
             "keys": [limit_text.key_context(limit.name, key, now, site) for key in detail.keys],
             "key_count": format_number(detail.key_count) + "+" * detail.has_more_keys,
@@ -150,9 +145,7 @@ class LimitAdmin(NamedAdmin):
             "entries": [*changes.history_entries(queue_data.make_key(limit.backend, limit.name), now, limit.name)],
         }
 
-    def _paused_function_row(
-        self, request: HttpRequest, alias: str, paused_function: PausedFunction, now: datetime
-    ) -> dict[str, str]:
+    def _paused_row(self, alias: str, paused_function: PausedFunction, now: datetime) -> dict[str, str]:
         return {
             "id": queue_data.make_key(paused_function.backend, paused_function.function),
             "path": visible(paused_function.function),

@@ -21,7 +21,7 @@ from django_dhara.stats.aggregates import RANGES, History, Point
 from django_dhara.stats.problems.phrases import describe_range
 from django_dhara.stats.tally import Tally, sum_tallies
 
-PERCENTILES = (("p50", 0.5), ("p95", 0.95))
+PERCENTILES = {"p50": 0.5, "p95": 0.95}
 #: A chart has at least this many intervals, if its range does.
 MIN_POINTS = 10
 
@@ -58,13 +58,13 @@ def _throughput_chart(history: History, labels: Sequence[str]) -> Chart:
         Bar(point.tally.completed / minutes, point.tally.failed / minutes, point is history.points[-1])
         for point in history.points
     ]
-    axis_max = charts.round_up_axis(max(bar.lower + bar.upper for bar in bars))
+    axis_max = charts.round_up_axis(peak := max(bar.lower + bar.upper for bar in bars))
     total, last_tally = history.total, history.points[-2:][0].tally
     summary = _(
         "Runs per minute: %(last)s in the last interval, with a peak of %(most)s. Failed runs in %(range)s: %(failed)s."
     ) % {
         "last": format_rate((last_tally.completed + last_tally.failed) / minutes),
-        "most": format_rate(max(bar.lower + bar.upper for bar in bars)),
+        "most": format_rate(peak),
         "failed": format_number(total.failed),
         "range": describe_range(history.range),
     }
@@ -98,7 +98,7 @@ def _percentile_chart(
 ) -> Chart:
     lines = {
         percentile: [get_percentile(point.tally, fraction) for point in history.points]
-        for percentile, fraction in PERCENTILES
+        for percentile, fraction in PERCENTILES.items()
     }
     scale = TimeScale(value for values in lines.values() for value in values)
     latest_values = {
@@ -133,10 +133,7 @@ def _percentile_chart(
 def _percentiles_tooltip(time_label: str, durations: Sequence[float | None]) -> str:
     if durations[0] is None:
         return _("%s · no runs") % time_label
-    parts = [
-        f"{name} {format_short_time(duration)}"
-        for (name, _fraction), duration in zip(PERCENTILES, durations, strict=True)
-    ]
+    parts = [f"{name} {format_short_time(duration)}" for name, duration in zip(PERCENTILES, durations, strict=True)]
     return f"{time_label} · {' · '.join(parts)}"
 
 

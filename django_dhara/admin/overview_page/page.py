@@ -85,9 +85,9 @@ def overview_context(request: HttpRequest) -> dict[str, Any]:
     }
     if readings := shard_table.read_shards():
         context["shards"] = shard_table.build_table(readings, alias, time_range.name)
-        if trouble := shard_table.trouble_of(alias, readings):
-            unmigrated = {database_of(shard) for shard, reading in readings.items() if reading.is_not_migrated}
-            return {**context, "trouble": trouble, "is_not_migrated": alias in unmigrated}
+        own = [reading for shard, reading in readings.items() if database_of(shard) == alias]
+        if own and own[0].trouble:
+            return {**context, "trouble": own[0].trouble, "is_not_migrated": any(each.is_not_migrated for each in own)}
     try:
         overview = overview_data.overview(alias, None, time_range)
     except Error as error:

@@ -96,11 +96,6 @@ def _read(read: _Read, shard: str, database: str) -> None:
         read.set_result(Reading(monotonic(), overview))
 
 
-def trouble_of(database: str, readings: Mapping[str, Reading]) -> str:
-    """Return why a shard in this database could not be read, or an empty string."""
-    return next((reading.trouble for shard, reading in readings.items() if database_of(shard) == database), "")
-
-
 def build_table(readings: Mapping[str, Reading], selected_database: str, time_range: str) -> Table:
     headers = [_("Shard"), _("Status"), _("Ready"), _("Oldest"), _("Running"), _("Dead"), _("Workers"), _("Runs/min")]
     kinds = ["dhara-first", "", "dhara-figure", *["dhara-figure dhara-spare"] * 5]

@@ -46,9 +46,6 @@ from django_dhara.stats.tally import sum_tallies
 #: The maximum number of functions and workers on a queue's page.
 MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 
-#: The query parameters that filter the task list when a user clicks a task count.
-_READY = {"is": "ready"}
-
 
 class QueueAdmin(NamedAdmin):
     """The admin for queues. A queue is just a name stored on each task, so most queues have no row in `dhara_queue`."""
@@ -122,6 +119,9 @@ class FormattedQueue:
 
     def __init__(self, row: QueueRow, queues: QueueData, site: str, address: str, button: str) -> None:
         self.row, self.now, self.address, self.button = row, queues.now, address, button
+        self.name, self.backend = format_name(row.queue, NAME_LENGTH), format_name(row.backend)
+        self.oldest = age_html(row.waiting.ready_since, self.now)
+        self.row_css_class = "dhara-troubled" if row.needs_attention(self.now) else ""
         self._query = {"queue": row.queue, **databases.query_params(queues.database)}
         self._query |= links.backend_params(queues.database, row.backend)
         self._site, self._tasks_url = site, links.admin_url(site, "task_changelist")
@@ -136,14 +136,6 @@ class FormattedQueue:
         return f"dhara-{url_quote(self.row.key)}"
 
     @property
-    def name(self) -> SafeString:
-        return format_name(self.row.queue, NAME_LENGTH)
-
-    @property
-    def backend(self) -> SafeString:
-        return format_name(self.row.backend)
-
-    @property
     def badge(self) -> SafeString:
         if self.row.paused_at:
             return colored_label("pending", "‖", _("Paused"))
@@ -154,11 +146,6 @@ class FormattedQueue:
         if self.row.is_behind(self.now):
             return colored_label("dead", "▾", _("Behind"))
         return colored_label("completed", "✓", _("Active"))
-
-    @property
-    def row_css_class(self) -> str:
-        """The CSS class that highlights the row if the queue has no worker or is falling behind."""
-        return "dhara-troubled" if self.row.needs_attention(self.now) else ""
 
     @property
     def pause_summary(self) -> SafeString | str:
@@ -206,7 +193,7 @@ class FormattedQueue:
     @property
     def ready(self) -> SafeString | str:
         suspects = self.row.held.suspects
-        filters = {**_READY, "q": "-is:suspect"} if suspects else _READY
+        filters = {"is": "ready", "q": "-is:suspect"} if suspects else {"is": "ready"}
         text = self._count_link(self.row.waiting.ready, is_capped=self.row.waiting.is_capped, **filters)
         if not suspects:
             return text
@@ -245,11 +232,6 @@ class FormattedQueue:
     def _task_list_link(self, text: str, **filters: str) -> SafeString | str:
         """Return a link to the queue's tasks, with additional `filters` as query parameters."""
         return links.link_or_text(links.with_query(self._tasks_url, filters | self._query), text)
-
-    @property
-    def oldest(self) -> SafeString | str:
-        """How long the queue's oldest ready task has been waiting."""
-        return age_html(self.row.waiting.ready_since, self.now)
 
     @cached_property
     def recent(self) -> dict[str, str]:

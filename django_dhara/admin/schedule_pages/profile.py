@@ -11,6 +11,7 @@ from django.core.paginator import Page
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_dhara.access import redaction
 from django_dhara.admin import audit, links
@@ -33,6 +34,16 @@ from django_dhara.schedules.define import CONTEXT, decode_task_options, load_rec
 #: The maximum displayed length of the arguments, in characters.
 MAX_ARGUMENTS_LENGTH = 20_000
 _OUTCOME_BADGES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
+_OPTION_LABELS: dict[str, Any] = {
+    "queue_name": gettext_lazy("Queue"),
+    "priority": gettext_lazy("Priority"),
+    "max_attempts": gettext_lazy("Attempts"),
+    "timeout": gettext_lazy("Timeout"),
+    "metadata": gettext_lazy("Metadata"),
+    "expires": gettext_lazy("Expires after"),
+    "keep": gettext_lazy("Kept for"),
+    "erase": gettext_lazy("Erased after completion"),
+}
 
 
 def task_badge(site: str, task: Any) -> SafeString | str:
@@ -97,26 +108,12 @@ def detail_rows(row: Any, site: str) -> Iterator[tuple[str, Any]]:
     if context := row.options.get(CONTEXT):
         options["metadata"] = context | (options.get("metadata") or {})
     for option, value in options.items():
-        yield _option_label(option), format_duration(value) if option in ("expires", "keep") else visible(value)
+        label = _OPTION_LABELS.get(option, visible(option))
+        yield label, format_duration(value) if option in ("expires", "keep") else visible(value)
     yield _("Source"), row.get_source_display()
     yield _("Created"), relative_time_html(row.created_at, row.now)
     yield _("Changed"), relative_time_html(row.changed_at, row.now)
     yield _("Backend"), format_name(row.backend)
-
-
-def _option_label(name: str) -> str:
-    """Return the label to display for a task option."""
-    labels = {
-        "queue_name": _("Queue"),
-        "priority": _("Priority"),
-        "max_attempts": _("Attempts"),
-        "timeout": _("Timeout"),
-        "metadata": _("Metadata"),
-        "expires": _("Expires after"),
-        "keep": _("Kept for"),
-        "erase": _("Erased after completion"),
-    }
-    return labels.get(name, visible(name))
 
 
 def format_last_run(row: Any, site: str) -> SafeString | str:

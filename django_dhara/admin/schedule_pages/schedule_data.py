@@ -63,7 +63,6 @@ def attach_details(alias: str, rows: Sequence[Any]) -> None:
     for row in rows:
         row.database, row.key = alias, make_key(alias, row.pk)
         row.last_task = tasks.get(row.last_task_id)
-        row.last_state = row.last_task.state if row.last_task else ""
         row.is_unknown = row.function in missing_functions
         row.lacks_row = row.pk in ids_without_row
 

@@ -200,15 +200,12 @@ class ScheduleForm(TaskOptionsForm):
             return None
         # Only the same function gets the stored arguments. Another one may have other redaction rules, which could
         # reveal them.
-        stored = self._stored_call() if self._is_same_function() else None
+        stored = None
+        if self._is_same_function():
+            with suppress(PayloadError):  # another program has written the row, so the user enters the arguments again
+                stored = StoredCall(self.task, self.row.function, compact(self.row.payload))
         is_filled_in = self.is_bound and self.data.get("arguments_of") == self.task.module_path
         return ArgumentsForm(self.task, self.data if is_filled_in else None, stored, self._chooser)
-
-    def _stored_call(self) -> StoredCall | None:
-        try:
-            return StoredCall(self.task, self.row.function, compact(self.row.payload))
-        except PayloadError:  # another program has written the row, so the user enters the arguments again
-            return None
 
     @property
     def zones(self) -> list[str]:

@@ -164,7 +164,7 @@ def problems(row: Any) -> Iterator[ProblemText]:
                 "delete it. If you restore the row instead, retry the last task."
             ),
         )
-    elif row.last_state == State.DEAD and not row.last_task.is_resolved:
+    elif row.last_task and row.last_task.state == State.DEAD and not row.last_task.is_resolved:
         yield ProblemText(
             _("Last task dead"),
             _("The most recent task has used up all its attempts. The schedule is still active."),

@@ -228,7 +228,8 @@ class BulkChangeAdmin(DetailAdmin):
 
     def progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
-        verb, in_progress, is_redacted = _action_of(change), is_in_progress(change), _is_redacted(change.search)
+        verb, is_redacted = _action_of(change), _is_redacted(change.search)
+        in_progress = change.finished_at is None and change.stopped_at is None
         processed_count, posted_total = change.looked_at, request.POST.get("all", "")
         if posted_total.isdecimal() and len(posted_total) < 12:
             # The page posts the total with each request, so the remaining tasks do not have to be counted again.
@@ -293,10 +294,6 @@ def search_after_change(change: Any) -> search.Search | None:
     [argument] = _CHANGED_FIELDS[change.verb]
     value = str(change.arguments.get(argument, ""))
     return query.replaced(argument, search.Value(value) if argument == "priority" else search.Value.of(value))
-
-
-def is_in_progress(change: Any) -> bool:
-    return change.finished_at is None and change.stopped_at is None
 
 
 def _is_redacted(text: str) -> bool:

@@ -94,7 +94,8 @@ def describe_copying(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
     """Yield a sentence for each way in which copies of these tasks would differ from a retry."""
     if not ids:
         return
-    steps = _read_steps(alias, ids)
+    rows = Step.objects.using(alias).filter(task_id__in=ids).values_list("started_at", "kind", "name", "state")
+    steps = [row[1:] for row in sorted(rows[:MAX_STEPS])]
     if names := [name for kind, name, state in steps if kind != StepKind.MESSAGE and state != StepState.FAILED]:
         yield _("These steps will run again, with new tokens: %s.") % _join(names)
     if names := [name for kind, name, state in steps if kind == StepKind.MESSAGE and state in _ARRIVED]:
@@ -121,11 +122,6 @@ def _describe_links(alias: str, ids: Sequence[UUID]) -> Iterator[str]:
     parts = links.filter(status__in=status.values, owner_id__in=ids, kind__in=(Link.Kind.PART, Link.Kind.CALL))
     if parts.filter(Q(status__in=(status.OPEN, status.COMPLETED)) | Q(upstream_id__in=ids)).exists():
         yield _("Subtasks and called tasks will be enqueued again, even those that have completed or will still run.")
-
-
-def _read_steps(alias: str, ids: Sequence[UUID]) -> list[tuple[str, str, str]]:
-    rows = Step.objects.using(alias).filter(task_id__in=ids).values_list("started_at", "kind", "name", "state")
-    return [row[1:] for row in sorted(rows[:MAX_STEPS])]
 
 
 def _join(names: list[str]) -> str:

@@ -5,7 +5,6 @@ The suggestion is shown as a link. The suggested search does not run unless the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
@@ -20,8 +19,6 @@ from django_dhara.tasks import parameters
 MIN_SIMILARITY = 0.7
 #: The search fields whose values can be corrected using the names in `FilterNames`.
 _NAME_FIELDS = ("function", "error", "queue", "worker")
-#: The search fields whose values are dotted paths. Users can also search for just the part after the last dot.
-_DOTTED_PATH_FIELDS = ("function", "error")
 
 
 def suggest_search(asked: Search, known: FilterNames) -> Search | None:
@@ -57,7 +54,7 @@ def _suggest_term(term: Term, existing_names: FilterNames) -> Term:
             return parse(str(replace(term, field=name))).terms[0]
     if term.field not in _NAME_FIELDS:
         return term
-    names = [*_candidate_names(term.field, getattr(existing_names, term.field))]
+    names = _candidate_names(term.field, existing_names)
     return replace(term, values=tuple(_closest_value(value, names) for value in term.values))
 
 
@@ -75,14 +72,13 @@ def _suggest_for_word(term: Term, existing_names: FilterNames) -> Term:
         except (SearchError, ValueError):
             return term
         return replace(parsed_term, negated=term.negated)
-    return replace(term, values=(_closest_value(value, [*_candidate_names("function", existing_names.function)]),))
+    return replace(term, values=(_closest_value(value, _candidate_names("function", existing_names)),))
 
 
-def _candidate_names(field: str, existing_names: Iterable[str]) -> Iterator[str]:
-    for name in existing_names:
-        yield name
-        if field in _DOTTED_PATH_FIELDS and "." in name:
-            yield name.rpartition(".")[2]
+def _candidate_names(field: str, known: FilterNames) -> list[str]:
+    """Return the existing names. Users can also search for just the last part of a dotted path."""
+    names: list[str] = getattr(known, field)
+    return names + [name.rpartition(".")[2] for name in names if field in ("function", "error") and "." in name]
 
 
 def _closest_value(value: Value, names: list[str]) -> Value:
