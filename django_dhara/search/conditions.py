@@ -161,11 +161,12 @@ def _match_wait(value: language.Value | None) -> Q:
     """Return a filter for the tasks that are asleep at a wait with this name, or at any wait if there is no name."""
     name = RawSQL(f"coalesce((SELECT step.name {CURRENT_WAIT}), '')", (), TextField())  # noqa: S611 - a constant
     if value is None or (not value.exact and not value.text.strip("*")):
-        condition = ~Q(Exact(name, ""))
-    else:
-        is_pattern = "*" in value.text and not value.exact
-        condition = Q(Regex(name, f"^{_to_regex(value.text)}$") if is_pattern else Exact(name, value.text))
-    return Q(snoozed__gt=0) & condition
+        return Q(snoozed__gt=0) & ~Q(Exact(name, ""))
+    return Q(snoozed__gt=0) & Q(_match_whole(name, value))
+
+
+def _match_whole(text: Any, value: language.Value) -> Regex | Exact[Any]:
+    return Regex(text, f"^{_to_regex(value.text)}$") if value.is_pattern else Exact(text, value.text)
 
 
 def _match_word(value: language.Value) -> Q:
@@ -270,7 +271,7 @@ def _match_error(value: language.Value) -> Q:
 
 def _match_part(column: str, value: language.Value) -> Q:
     """Return a filter for names that contain the value, in upper or lower case."""
-    if "*" in value.text and not value.exact:
+    if value.is_pattern:
         return Q((f"{column}__iregex", _to_regex(value.text)))
     return Q((f"{column}__icontains", value.text))
 
@@ -283,9 +284,7 @@ def _match_fingerprint(value: language.Value) -> Q:
 def _match_key(value: language.Value) -> Q:
     """Return a filter for an idempotency key in any scope."""
     key = Func(F("idempotency_key"), Value(SEPARATOR), 1, function="split_part", output_field=TextField())
-    is_pattern = "*" in value.text and not value.exact
-    matches = Regex(key, f"^{_to_regex(value.text)}$") if is_pattern else Exact(key, value.text)
-    return Q(matches, idempotency_key__isnull=False) & shows_key()
+    return Q(_match_whole(key, value), idempotency_key__isnull=False) & shows_key()
 
 
 def _match_column(column: str, value: language.Value) -> Q:

@@ -63,6 +63,11 @@ class Value(NamedTuple):
     def __str__(self) -> str:
         return '"' + self.text.replace("\\", "\\\\").replace('"', '\\"') + '"' if self.exact else self.text
 
+    @property
+    def is_pattern(self) -> bool:
+        """Whether the value has a wildcard. Inside quotes, `*` is an ordinary character."""
+        return "*" in self.text and not self.exact
+
     @classmethod
     def of(cls, text: object) -> Value:
         """Create a value that matches exactly this text. It is quoted only if necessary."""

@@ -124,9 +124,7 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
 
     The index's first column is the function, so the key is looked up for every function that has idempotency keys.
     """
-    key_terms = [
-        term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)
-    ]
+    key_terms = [term for term in search.of("key") if not any(value.is_pattern for value in term.values)]
     if not key_terms:
         return None
     functions = [function for [function] in sql.on(alias)(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})]
@@ -339,7 +337,7 @@ def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, 
 
 def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
     for term in search.of("queue"):
-        if all(value.exact or "*" not in value.text for value in term.values):
+        if not any(value.is_pattern for value in term.values):
             tasks = tasks.filter(queue__in=term.texts)
     return tasks
 
