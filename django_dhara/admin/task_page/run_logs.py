@@ -6,12 +6,8 @@ import logging
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
-from uuid import UUID
 
-from django.core.exceptions import PermissionDenied
 from django.db.models import F
-from django.db.models.functions import Now
-from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -19,10 +15,9 @@ from django.utils.translation import gettext as _
 
 from django_dhara.access import logs
 from django_dhara.access.stored_secrets import secrets_of
-from django_dhara.admin.task_page import live, task_data, timeline
-from django_dhara.admin.task_page.views import TaskPageAdmin
+from django_dhara.admin.task_page import live, timeline
 from django_dhara.admin.text import colored_label, relative_time_html, state_badge
-from django_dhara.models import Attempt, RunLog, Task
+from django_dhara.models import Attempt, RunLog
 from django_dhara.states import State
 
 #: The name of the query parameter that selects a run, by its lease number.
@@ -39,23 +34,7 @@ _RECORD = (
 _OUTPUT = '<pre id="dhara-line-{number}" class="dhara-output"><time>{time} </time><samp>{message}\n</samp></pre>'
 
 
-class RunLogAdmin(TaskPageAdmin):
-    """Provides the context and the refresh view of the section."""
-
-    def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
-        if not self.may_see_logs(request):
-            return {}
-        return {"run_log": _build_section(task, request.GET.get(PARAMETER, ""))}
-
-    def log_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """Render only the section. The page polls this view until the task has finished."""
-        if not self.may_see_logs(request):
-            raise PermissionDenied
-        task = task_data.reload(self._get_viewable_task(request, task_id), Task.objects.annotate(now=Now()))
-        return self._render_fragment(request, "log", task, self.log_context(request, task))
-
-
-def _build_section(task: Any, requested: str) -> dict[str, Any]:
+def build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
     has_just_ended = task.finished_at is not None and task.now - task.finished_at < FINAL_WRITE_TIME

@@ -37,16 +37,15 @@ from django_dhara.admin.task_list.operations import (
     applicability,
 )
 from django_dhara.admin.task_page import fields, step_list, task_data
-from django_dhara.admin.task_page.run_logs import RunLogAdmin
 from django_dhara.admin.task_page.sending import SendMessage
-from django_dhara.admin.task_page.views import ShowStack
+from django_dhara.admin.task_page.views import ShowStack, TaskPageAdmin
 from django_dhara.models import Task
 from django_dhara.operate.handlers import failure_handlers
 from django_dhara.operate.jobs import preview_cancel, read_ended_job
 from django_dhara.states import REVIVABLE, State, StepKind
 
 
-class TaskAdmin(RunLogAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, DetailAdmin):
+class TaskAdmin(TaskPageAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAdmin, DetailAdmin):
     # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
     list_display = ("function",)
     changelist_class = TaskChangeList

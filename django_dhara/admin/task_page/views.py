@@ -1,4 +1,4 @@
-"""The views that support a task's detail page: JSON downloads, status refreshes and stack requests."""
+"""The views that support a task's detail page: JSON downloads, refreshes of its status and log, and stack requests."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any
 from uuid import UUID
 
 from django.core.exceptions import PermissionDenied
+from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
@@ -15,7 +16,7 @@ from django_dhara.admin import audit
 from django_dhara.admin.actions.action import Result
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list.actions import ActionOnTask
-from django_dhara.admin.task_page import fields, live, task_data
+from django_dhara.admin.task_page import fields, live, run_logs, task_data
 from django_dhara.models import Task
 from django_dhara.states import State
 
@@ -54,6 +55,11 @@ class TaskPageAdmin(ReadOnlyAdmin):
             "stack_seconds": live.STACK_SECONDS,
         }
 
+    def log_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
+        if not self.may_see_logs(request):
+            return {}
+        return {"run_log": run_logs.build_section(task, request.GET.get(run_logs.PARAMETER, ""))}
+
     def document_view(self, request: HttpRequest, task_id: UUID, document: str) -> HttpResponse:
         """Serve the full value of a JSON column as a file download."""
         task = self._get_viewable_task(request, task_id)
@@ -73,6 +79,13 @@ class TaskPageAdmin(ReadOnlyAdmin):
         data = task_data.load_refresh_data(task, self.admin_site.name)
         context = {**fields.status_context(data), **self.live_context(request, task)}
         return self._render_fragment(request, "live", task, context)
+
+    def log_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
+        """Render only the "Log" section. The page polls this view until the task has finished."""
+        if not self.may_see_logs(request):
+            raise PermissionDenied
+        task = task_data.reload(self._get_viewable_task(request, task_id), Task.objects.annotate(now=Now()))
+        return self._render_fragment(request, "log", task, self.log_context(request, task))
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
         """Render the stack that the worker sent, or a notice that the worker has not responded yet."""
