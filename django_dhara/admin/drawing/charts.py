@@ -9,6 +9,7 @@ Charts do not rely on color alone: each line has its own dash pattern and a labe
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -67,25 +68,15 @@ class Bar(NamedTuple):
 
 def draw_bars(values: Sequence[Bar], top: float) -> SafeString:
     """Draw stacked bars. `top` is the value at the top of the vertical axis."""
-    return format_html_join("", "{}", ((_draw_bar(index, bar, HEIGHT / top),) for index, bar in enumerate(values)))
-
-
-def _draw_bar(index: int, bar: Bar, scale: float) -> SafeString:
-    lower, upper = bar.lower * scale, bar.upper * scale
-    # Apply a minimum height, so that even a few failures are visible.
-    upper = max(upper, 2.5) if bar.upper else 0.0
-    x, kind = index * INTERVAL_WIDTH + 1, " dhara-open" if bar.is_open else ""
-    rectangle = '<rect class="dhara-bar dhara-{}{}" x="{}" y="{}" width="{}" height="{}"/>'
-    parts = ((HEIGHT - lower, lower, "done"), (HEIGHT - lower - upper, upper, "failed"))
-    return format_html_join(
-        "",
-        rectangle,
-        (
-            (part_name, kind, x, _format_coordinate(y), INTERVAL_WIDTH - 2, _format_coordinate(height))
-            for y, height, part_name in parts
-            if height
-        ),
-    )
+    scale, parts = HEIGHT / top, []
+    for index, bar in enumerate(values):
+        # Apply a minimum height, so that even a few failures are visible.
+        lower, upper = bar.lower * scale, max(bar.upper * scale, 2.5) if bar.upper else 0.0
+        x, kind = index * INTERVAL_WIDTH + 1, " dhara-open" if bar.is_open else ""
+        for name, y, height in (("done", HEIGHT - lower, lower), ("failed", HEIGHT - lower - upper, upper)):
+            if height:
+                parts.append((name, kind, x, _format_coordinate(y), INTERVAL_WIDTH - 2, _format_coordinate(height)))
+    return format_html_join("", '<rect class="dhara-bar dhara-{}{}" x="{}" y="{}" width="{}" height="{}"/>', parts)
 
 
 def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
@@ -138,11 +129,8 @@ class TimeScale:
 
     def __init__(self, values: Iterable[float | None]) -> None:
         clamped_values = [max(value, _TICKS[0]) for value in values if value is not None] or [0.1]
-        low_index = max(index for index, tick in enumerate(_TICKS) if tick <= min(clamped_values))
-        high_index = min(
-            (index for index, tick in enumerate(_TICKS) if tick >= max(clamped_values)), default=len(_TICKS) - 1
-        )
-        low_index = min(low_index, len(_TICKS) - 2)
+        low_index = min(bisect_right(_TICKS, min(clamped_values)) - 1, len(_TICKS) - 2)
+        high_index = bisect_left(_TICKS, max(clamped_values))
         self._ticks = _TICKS[low_index : max(high_index, low_index + 1) + 1]
 
     def place(self, seconds: float) -> float:
