@@ -227,7 +227,6 @@ def _time_or_never(when: datetime | None, now: datetime) -> str:
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:
-    """Return the scopes for which the user has all the required permissions."""
     return [
         scope
         for scope, codenames in _SCOPE_PERMISSIONS.items()

@@ -315,7 +315,6 @@ def _cursor_filter(source: Source, start: _Cursor) -> Q:
 
 
 def _window_querysets(source: Source, start: _Cursor, window: int) -> list[TaskQuerySet]:
-    """Return the querysets that select the rows of one window."""
     if source.gathered:
         # `choose_source` found at most MAX_SMALL_SOURCE_ROWS rows, but a few may have been added since.
         return [part[: 2 * MAX_SMALL_SOURCE_ROWS] for part in source.parts]

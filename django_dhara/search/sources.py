@@ -343,11 +343,7 @@ def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
 
 
 def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Filter by finish time.
-
-    An `after` term refers to the enqueue time, but it is also a lower bound for the finish time, because a task cannot
-    finish before it is enqueued.
-    """
+    """An `after` term is a lower bound for the finish time too, because a task cannot finish before it is enqueued."""
     for term in (*search.of("after"), *search.of("finished_after")):
         tasks = tasks.filter(finished_at__gte=parse_moment(term.texts[0], now))
     for term in search.of("finished_before"):

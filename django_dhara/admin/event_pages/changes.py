@@ -40,8 +40,6 @@ _PERIOD_CHOICES = {
 
 
 class ReplayForm(forms.Form):
-    """The form for choosing which events to replay, and which subscriber receives them."""
-
     subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
     hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_PERIOD_CHOICES.items()), initial="24")
 

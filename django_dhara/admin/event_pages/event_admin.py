@@ -104,7 +104,6 @@ class EventAdmin(NamedAdmin):
         }
 
     def _subscriber_row(self, path: str, alias: str) -> tuple[SafeString | str, str]:
-        """Return the subscriber's name, linked to a list of its tasks, and the name of the subscriber's queue."""
         url = links.task_list_url(self.admin_site.name, alias, function=path)
         return links.link_or_text(url, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
@@ -112,7 +111,6 @@ class EventAdmin(NamedAdmin):
 def _format_events(
     alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str
 ) -> Iterator[dict[str, Any]]:
-    """Format events for the template."""
     tasks = event_data.load_started_tasks(alias, rows)
     for event in rows:
         arguments = event_data.redacted_arguments(event, subscribers)

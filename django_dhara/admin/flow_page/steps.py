@@ -42,7 +42,6 @@ def with_job_states(alias: str, graph: Graph) -> Graph:
 
 
 def count_by_state(members: Iterable[Member]) -> Counter[str]:
-    """Return the number of tasks in each state."""
     counts: Counter[str] = Counter()
     for member in members:
         counts[member.state] += member.number

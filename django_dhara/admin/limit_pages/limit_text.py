@@ -84,7 +84,6 @@ def _limit_badges(limit: LimitState) -> Iterator[str]:
 
 
 def describe_pause(paused: PauseInfo, now: datetime) -> str:
-    """Describe a pause: when it started, when it ends, and why."""
     start_html = relative_time_html(paused.since, now)
     if paused.until:
         text = format_html(_("Paused {}, ends {}."), start_html, relative_time_html(paused.until, now))

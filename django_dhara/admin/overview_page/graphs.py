@@ -34,7 +34,6 @@ def trim_start(past: History) -> History:
 
 
 def build_charts(past: History) -> list[Chart]:
-    """Return the charts for throughput, queue latency and run time."""
     labels = _step_labels(past)
     chart = partial(_percentile_chart, past, labels)
     return [

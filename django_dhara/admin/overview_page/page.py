@@ -117,7 +117,6 @@ def _content_context(overview: Overview, links: AdminUrls, *, may_see_workers: b
 
 
 def _attention_items(overview: Overview, links: AdminUrls) -> Iterator[dict[str, Any]]:
-    """Yield the items of the "Needs attention" list."""
     pauses = [item for item in overview.attention if item.kind == "paused"]
     authors = audit.find_authors(
         Queue, [(make_key(item.backend, item.queue), item.since) for item in pauses if item.since]

@@ -154,7 +154,6 @@ class FormattedQueue:
 
     @property
     def status_sentences(self) -> Iterator[SafeString | str]:
-        """Sentences that describe the queue's status."""
         row = self.row
         if row.paused_at:
             yield format_html(
@@ -181,7 +180,6 @@ class FormattedQueue:
 
     @property
     def workers(self) -> list[tuple[SafeString, str]]:
-        """The name and slot usage of each worker that serves the queue."""
         return [
             (
                 worker_name(worker, links.admin_url(self._site, "worker_change", worker.id)),
@@ -230,7 +228,6 @@ class FormattedQueue:
         return self._task_list_link(text, **filters) if count else text
 
     def _task_list_link(self, text: str, **filters: str) -> SafeString | str:
-        """Return a link to the queue's tasks, with additional `filters` as query parameters."""
         return links.link_or_text(links.with_query(self._tasks_url, filters | self._query), text)
 
     @cached_property
@@ -256,7 +253,6 @@ def _format_percentiles(
 
 
 def _format_period(points: Sequence[Point]) -> dict[str, str]:
-    """Format a queue's statistics for the time that these points cover."""
     tally, seconds = sum_tallies(point.tally for point in points), sum(point.seconds for point in points)
     return {
         "rate": format_rate(tally.runs / max(seconds, 1) * 60),

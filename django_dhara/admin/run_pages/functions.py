@@ -60,7 +60,6 @@ _SECTION = re.compile(
 
 
 def describe(task: Any) -> Description:
-    """Read the docstring of a task's function."""
     text = cleandoc(task.func.__doc__ or "")
     start = section.start() if (section := _SECTION.search(text)) else len(text)
     paragraphs = [" ".join(paragraph.split()) for paragraph in re.split(r"\n\s*\n", text[:start]) if paragraph.strip()]

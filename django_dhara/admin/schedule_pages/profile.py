@@ -74,7 +74,6 @@ def page_context(row: Any, slots: Page[Slot], site: str) -> dict[str, Any]:
 
 
 def describe_status(row: Any) -> Iterator[SafeString | str]:
-    """Yield sentences that describe the schedule's status."""
     if row.paused_at:
         yield format_html(
             _("This schedule was paused {}. It will not start any tasks until it is resumed."),
@@ -123,7 +122,6 @@ def format_last_run(row: Any, site: str) -> SafeString | str:
 
 
 def _format_slot(row: Any, slot: Slot, task: Any, site: str) -> dict[str, Any]:
-    """Format a past run of the schedule (a `Slot` row) for the template."""
     kind, icon = _OUTCOME_BADGES.get(Slot.Outcome(slot.outcome), ("canceled", "–"))
     label, no_task = slot.get_outcome_display(), _("deleted") if slot.task_id else "–"
     if slot.is_missed:

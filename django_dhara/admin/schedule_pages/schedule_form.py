@@ -67,8 +67,6 @@ class WallClockField(forms.SplitDateTimeField):
 
 
 class IntervalWidget(forms.MultiWidget):
-    """A widget for an interval, made up of a number input and a unit selector."""
-
     def __init__(self) -> None:
         number = forms.NumberInput(attrs={"step": "any", "min": 0, "aria-label": gettext_lazy("Number")})
         unit = forms.Select(choices=list(UNITS.items()), attrs={"aria-label": gettext_lazy("Unit")})

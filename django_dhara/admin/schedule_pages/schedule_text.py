@@ -163,7 +163,6 @@ def problems(row: Any) -> Iterator[ProblemText]:
 
 
 def badges(row: Any) -> list[SafeString]:
-    """Return the schedule's status as colored labels."""
     if row.paused_at:
         return [colored_label("pending", "‖", _("Paused"))]
     if labels := [colored_label("dead", "!", problem.label) for problem in problems(row)]:

@@ -197,7 +197,6 @@ class TaskChangeList(BoundedChangeList):
 
     @cached_property
     def found(self) -> search.MatchCount:
-        """The number of tasks that match the search."""
         looked = self.page.looked
         # A first page that is not full has already searched all the rows that a count would search.
         if not self.page.newer and (looked.complete or len(self.page.ids) < TASKS_PER_PAGE):

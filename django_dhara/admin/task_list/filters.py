@@ -74,7 +74,6 @@ SELECT 'worker', name FROM (
 
 
 def load_filter_names(alias: str) -> FilterNames:
-    """Return the queue, function, error and worker names to offer in the filters."""
     names = FilterNames()
     for kind, text in sql.on(alias)(_FILTER_NAMES_SQL, {"choices": MAX_CHOICES}):
         getattr(names, kind).append(text)
@@ -82,12 +81,6 @@ def load_filter_names(alias: str) -> FilterNames:
 
 
 def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
-    """Yield the filters.
-
-    Args:
-        asked: the current search.
-        address: a function that returns the URL of a search.
-    """
     build = partial(_build_filter, asked, address)
     states = [(str(state.label), Value(state.lower())) for state in SHOWN_STATES]
     yield _build_filter(with_state_terms(asked), partial(_tab_address, address), _("State"), "state", states)

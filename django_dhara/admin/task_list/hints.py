@@ -22,12 +22,7 @@ _NAME_FIELDS = ("function", "error", "queue", "worker")
 
 
 def suggest_search(asked: Search, known: FilterNames) -> Search | None:
-    """Return a corrected version of the search, or None if there is nothing to suggest.
-
-    Args:
-        asked: the user's search.
-        known: the existing names, which are used to correct misspellings.
-    """
+    """Return a corrected version of the search, or None if there is nothing to suggest."""
     suggestion = _suggest_argument(asked) or Search(tuple(_suggest_term(term, known) for term in asked.terms))
     return suggestion if suggestion != asked else None
 

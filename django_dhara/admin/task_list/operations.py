@@ -359,12 +359,7 @@ def log_entries(
 
 
 def log_message(requested_change: RequestedChange, answer: str) -> str:
-    """Return the admin log message for a changed task.
-
-    Args:
-        requested_change: the change that the user requested.
-        answer: the result for this task, as a key of `TaskAction.answers`.
-    """
+    """Return the admin log message for a changed task. `answer` is a key of `TaskAction.answers`."""
     verb = requested_change.verb
     text = _SUBTASK_MESSAGES[verb.is_retry] if answer == _SUBTASKS else verb.answers[answer][1]
     if verb.argument:

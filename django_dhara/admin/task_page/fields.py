@@ -58,7 +58,6 @@ def status_context(data: TaskData) -> dict[str, Any]:
 
 
 def page_context(data: TaskData) -> dict[str, Any]:
-    """Return the template context for a task's detail page."""
     return {
         "data": data,
         "heading": data.calls[data.task.id].html,

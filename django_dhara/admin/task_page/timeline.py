@@ -323,7 +323,6 @@ def has_stopped(attempt: Attempt) -> bool:
 
 
 def outcome_label(attempt: Attempt) -> str:
-    """Return a label that says how an attempt ended."""
     if has_stopped(attempt):
         return _("Stopped")
     is_known = attempt.ended in Attempt.Ended.values
@@ -341,10 +340,7 @@ def _current_run_events(data: TaskData) -> Iterator[Event]:
 
 
 def _user_action_events(data: TaskData) -> Iterator[Event]:
-    """Yield an event for each user action.
-
-    Some actions are timestamped with the web server's clock, so they may appear slightly out of order.
-    """
+    """Some actions are timestamped with the web server's clock, so they may appear slightly out of order."""
     for entry in data.entries or ():
         if entry.change_message.startswith(audit.CORRECTED) and data.corrections:
             continue  # `_correction_events()` has more details

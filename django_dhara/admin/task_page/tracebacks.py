@@ -73,7 +73,6 @@ def error_location(text: str, function: str) -> str:
 
 
 def has_project_frame(text: str) -> bool:
-    """Return whether a traceback or stack contains a frame from the project's own code."""
     return any(part.kind == "own" for part in _parse_frames(text, ""))
 
 

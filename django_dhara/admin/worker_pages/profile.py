@@ -133,7 +133,6 @@ def format_uptime(worker: Any) -> SafeString:
 
 
 def detail_rows(worker: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the (label, value) pairs for a worker's detail page."""
     yield _("Name"), format_name(worker.name)
     yield _("Process"), host_and_pid(worker)
     yield _("Queues"), format_queues(worker)

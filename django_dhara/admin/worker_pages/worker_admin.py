@@ -184,7 +184,6 @@ LABELS = {action.verb: action.label for action in (Drain, ShowStacks)}
 
 
 def _command_rows(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:
-    """Yield the label, the time and the response status of each command sent to a worker."""
     for command in commands:
         if command.answered_at is not None:
             status: SafeString | str = format_html(
