@@ -49,6 +49,7 @@ class TaskAdmin(TaskPageAdmin, RunAdmin, FlowAdmin, ProgressAdmin, DeadLettersAd
     # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
     list_display = ("function",)
     changelist_class = TaskChangeList
+    list_filter = ()
     ordering = ("-id",)
     actions = None
     search_help_text = gettext_lazy("Search for a value such as 26, or for terms such as order_id=26 state:dead")
