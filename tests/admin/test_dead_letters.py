@@ -98,7 +98,7 @@ def test_the_chart_counts_by_hour(client):
         a_dead(finished_at=ago(age))
     [group] = grouping.load_groups("default").groups
     assert (group.hours[0], group.hours[1], group.hours[23], sum(group.hours)) == (2, 3, 1, 6)
-    heights = [bar["height"] for bar in pages.hourly_bars(group.hours)]
+    heights = [bar.height for bar in pages.hourly_bars(group.hours)]
     assert (heights[-2], max(heights), heights[0] > 0) == (pages.HEIGHT, pages.HEIGHT, True)
     assert "6 in the last 24 hours" in shown(client.get(DEAD))
 

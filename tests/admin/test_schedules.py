@@ -131,8 +131,8 @@ def test_the_page_shows_the_next_runs_in_the_zone_of_the_schedule(client):
     response = client.get(page_of(schedule))
     runs = response.context["runs"]
     assert len(runs) == 5
-    assert all(re.fullmatch(r"Mon \d{4}-\d\d-\d\d 09:30 JST", run["there"]) for run in runs)
-    assert all(re.fullmatch(r"Mon \d{4}-\d\d-\d\d 00:30 UTC", run["here"]) for run in runs)
+    assert all(re.fullmatch(r"Mon \d{4}-\d\d-\d\d 09:30 JST", run.there) for run in runs)
+    assert all(re.fullmatch(r"Mon \d{4}-\d\d-\d\d 00:30 UTC", run.here) for run in runs)
     assert "Monday at 09:30 30 9 * * 1 Asia/Tokyo" in shown(response)
 
 
@@ -195,7 +195,7 @@ def test_pages_work_with_and_without_time_zones(client, settings, use_tz):
     Slot.objects.create(schedule_id=schedule.pk, slot=ago(3600), outcome="STARTED")
     assert re.search(r"03:00:00( JST)? ", row_of(client, schedule))
     response = client.get(page_of(schedule))
-    assert [run["here"] for run in response.context["runs"]] == [""] * 5
+    assert [run.here for run in response.context["runs"]] == [""] * 5
     assert "Enqueued deleted" in shown(response) or "Enqueued –" in shown(response)
     posted = client.post(ADD, a_form(start_0="2030-01-01", start_1="00:00:00"), follow=True)
     assert "was saved" in messages(posted)[0]

@@ -66,7 +66,7 @@ def test_a_real_task_is_followed_from_its_wait_to_its_called_task(client, django
     run_one()
     page = client.get(page_of(row))
     assert "Waiting for the tasks of the call “ship”, without a timeout." in shown(page)
-    assert page_of(Task.objects.get(function=echo.module_path)) in page.context["steps"][-1]["calls"][0]["link"]
+    assert page_of(Task.objects.get(function=echo.module_path)) in page.context["steps"][-1].calls[0].link
     boxes = client.get(button("flow", row)).context["boxes"]
     assert [(box["short"], box["after"], box["added_by"]) for box in boxes] == [("approve", [], []), ("echo", [], [1])]
 
@@ -144,7 +144,7 @@ def test_many_steps_and_called_tasks_are_shown_in_parts(client, monkeypatch):
     a_step(row, "s4", "CALL", tasks=json.dumps([str(uuid4()) for _ in range(8)], separators=(",", ":")))
 
     def names(query):
-        return [step["name"][-8:-6] for step in client.get(page_of(row) + query).context["steps"]]
+        return [step.name[-8:-6] for step in client.get(page_of(row) + query).context["steps"]]
 
     assert names("") == names("?steps=x") == names("?steps=99") == ["s3", "s4"]
     assert (names("?steps=3"), names("?steps=0")) == (["s1", "s2"], ["s0"])

@@ -793,7 +793,7 @@ def test_the_duration_is_that_of_the_last_run_or_of_all_runs_of_a_durable_task(d
     tasks = [a_task(state, **times, finished_at=ago(10)) for state in ("COMPLETED", "DEAD", "CANCELED", "COMPLETED")]
     tasks += [a_task("RUNNING", started_at=ago(7200), attempted_at=ago(7200)), a_task(failures=1, **times)]
     a_step(tasks[3], "charge")
-    durations = {each["id"]: each["duration"] for each in a_client("view_task").get(LIST).context["cl"].rows}
+    durations = {each.id: each.duration for each in a_client("view_task").get(LIST).context["cl"].rows}
     assert [durations[task.id] for task in tasks] == ["20 s", "20 s", "", "40 s", "2.0 h", ""]
 
 
@@ -806,6 +806,6 @@ def test_a_sleep_ends_at_its_deadline_or_when_its_task_is_canceled(db, state, st
     columns = {"deadline": ago(10), "ended_at": ago(3)} if step_state == "DONE" else {"deadline": ago(-3600)}
     a_step(task, "nap", "SLEEP", step_state, age=47, **columns)
     assert re.search(r"nap.*\b37\ss", shown(client.get(f"{LIST}{task.id}/change/")), re.DOTALL)
-    assert [row["duration"] for row in client.get(LIST).context["cl"].rows] == ["1.5 min"]
+    assert [row.duration for row in client.get(LIST).context["cl"].rows] == ["1.5 min"]
     a_step(task, "abandoned", "MESSAGE", "OPEN", age=7210)
-    assert client.get(f"{LIST}{task.id}/change/").context["steps"][0]["duration"] == ""
+    assert client.get(f"{LIST}{task.id}/change/").context["steps"][0].duration == ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.core.exceptions import BadRequest
@@ -40,14 +40,25 @@ from django_dhara.search.times import parse_iso_time
 BAR_WIDTH, BAR_GAP, HEIGHT = 4, 1, 22
 
 
-def hourly_bars(hours: list[int]) -> Iterator[dict[str, Any]]:
-    """Yield the bars of a group's chart, oldest hour first. Bars have a minimum height so that they stay visible."""
+class Bar(NamedTuple):
+    """One bar in a group's hourly chart."""
+
+    x: int
+    y: float
+    height: float
+    tooltip: str
+
+
+def hourly_bars(hours: list[int]) -> list[Bar]:
+    """Return the bars of a group's chart, oldest hour first. Bars have a minimum height so that they stay visible."""
     max_count = max(hours, default=0) or 1
+    result = []
     for index, count in enumerate(reversed(hours)):
-        hours_ago, x = len(hours) - 1 - index, index * (BAR_WIDTH + BAR_GAP)
+        hours_ago = len(hours) - 1 - index
         height = max(round(count / max_count * HEIGHT, 1), 2.0) if count else 0.0
         when = _("in the last hour") if hours_ago == 0 else _("%s h ago") % hours_ago
-        yield {"x": x, "y": HEIGHT - height, "height": height, "tooltip": f"{format_number(count)} {when}"}
+        result.append(Bar(index * (BAR_WIDTH + BAR_GAP), HEIGHT - height, height, f"{format_number(count)} {when}"))
+    return result
 
 
 class DeadLettersAdmin(ReadOnlyAdmin):
@@ -104,7 +115,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "count": format_number(group.count),
             "first": relative_time_html(group.first, now),
             "last": relative_time_html(group.last, now),
-            "bars": [*hourly_bars(group.hours)],
+            "bars": hourly_bars(group.hours),
             "day": _("%s in the last 24 hours") % format_number(sum(group.hours)),
         }
 

@@ -82,7 +82,17 @@ def _weekday_names(field: str) -> str:
     return ("–" if "-" in field else ", ").join(names)
 
 
-def preview(recurrence: Recurrence, now: datetime) -> list[dict[str, str]]:
+class UpcomingRun(NamedTuple):
+    """A time at which a schedule will run."""
+
+    when: SafeString | str
+    #: The time in the schedule's time zone.
+    there: str
+    #: The time in the user's time zone, or an empty string if it is the same.
+    here: str
+
+
+def preview(recurrence: Recurrence, now: datetime) -> list[UpcomingRun]:
     """Return the next few runs after `now`."""
     zone = get_time_zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
     return [_format_run(slot, zone, to_utc(now)) for slot in islice(recurrence.upcoming(to_utc(now)), PREVIEW_RUNS)]
@@ -95,11 +105,13 @@ def stored_recurrence(row: Any) -> Recurrence | None:
     return None
 
 
-def _format_run(slot: datetime, zone: tzinfo, now: datetime) -> dict[str, str]:
-    """`there` is the time in the schedule's time zone, and `here` that in the user's, unless it is the same."""
+def _format_run(slot: datetime, zone: tzinfo, now: datetime) -> UpcomingRun:
     schedule_time, user_time = slot.astimezone(zone), slot.astimezone(timezone.get_current_timezone())
-    here = "" if schedule_time.utcoffset() == user_time.utcoffset() else _format_local_time(user_time)
-    return {"when": relative_time_html(slot, now), "there": _format_local_time(schedule_time), "here": here}
+    return UpcomingRun(
+        relative_time_html(slot, now),
+        _format_local_time(schedule_time),
+        "" if schedule_time.utcoffset() == user_time.utcoffset() else _format_local_time(user_time),
+    )
 
 
 def _format_local_time(when: datetime) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -66,6 +66,40 @@ MAX_ROW_OBJECTS, MAX_PAUSED_QUEUES = 2, 5
 
 #: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
+
+
+class MarkedProblem(NamedTuple):
+    """An error in the search text. The text is split around the offending word, so that it can be highlighted."""
+
+    before: str
+    word: str
+    after: str
+    message: str
+
+
+class Row(NamedTuple):
+    """A row of the task list, formatted for the template."""
+
+    id: UUID
+    label: str
+    state: SafeString
+    function: SafeString | str
+    module: SafeString
+    error: str
+    error_title: str
+    queue: SafeString
+    priority: int
+    attempts: str
+    when: SafeString | str
+    age: SafeString | str
+    duration: str = ""
+    objects: Sequence[SafeString] = ()
+    #: A link to the dead task that holds up this one, and that task's error message.
+    dead_upstream: tuple[str, str] | None = None
+    #: The name and the description of the open breaker that holds the task.
+    outage: tuple[str, str] | None = None
+    #: The label and URL of the row's button, if the user may retry or cancel the task.
+    button: tuple[str, str] | None = None
 
 
 class TaskChangeList(BoundedChangeList):
@@ -141,12 +175,12 @@ class TaskChangeList(BoundedChangeList):
         return bool(self.asked.of(search.TEXT)) and not self.asked.reads_arguments
 
     @property
-    def marked(self) -> Iterator[dict[str, str]]:
-        """The errors in the search text. The text is split around the offending word, so that it can be highlighted."""
+    def marked(self) -> Iterator[MarkedProblem]:
+        """The errors in the search text, for highlighting."""
         for problem in self.problem.problems if self.problem else ():
             end = problem.position + len(problem.word)
-            before, word, after = map(visible, (self.text[: problem.position], problem.word, self.text[end:]))
-            yield {"before": before, "word": word, "after": after, "message": visible(problem.message)}
+            before, after = self.text[: problem.position], self.text[end:]
+            yield MarkedProblem(visible(before), visible(problem.word), visible(after), visible(problem.message))
 
     @property
     def chips(self) -> list[Choice]:
@@ -254,7 +288,7 @@ class TaskChangeList(BoundedChangeList):
         return all(value.lower() in map(str.lower, term.texts) for term in self.asked.of(field))
 
     @property
-    def rows(self) -> Iterator[dict[str, Any]]:
+    def rows(self) -> Iterator[Row]:
         held_ids = [task.pk for task in self.result_list if task.state == State.HELD and task.awaits]
         dead_ids = find_dead_upstreams(sql.on(self.alias), held_ids)
         failed_ids = [task.pk for task in self.result_list if task.error_class and not is_stop(task.error_class)]
@@ -271,16 +305,15 @@ class TaskChangeList(BoundedChangeList):
         outages = {id_: (format_name(name), describe_outage(outage, site.name)) for id_, (name, outage) in opened}
         for task in self.result_list:
             call = calls.get(task.pk) or ShownCall(task.function)
-            yield _build_row(task, call, messages.get(task.pk, ""), waits.get(task.pk), site.name) | {
-                "duration": _duration_cell(task, is_durable=task.pk in durable_ids),
-                "objects": [objects[each].html for each in references.get(task.pk, ()) if each in objects],
-                "button": self._button(task),
-                "outage": outages.get(task.pk),
-                "dead_upstream": dead.get(dead_ids[task.pk]) if task.pk in dead_ids else None,
-            }
+            yield _build_row(task, call, messages.get(task.pk, ""), waits.get(task.pk), site.name)._replace(
+                duration=_duration_cell(task, is_durable=task.pk in durable_ids),
+                objects=[objects[each].html for each in references.get(task.pk, ()) if each in objects],
+                button=self._button(task),
+                outage=outages.get(task.pk),
+                dead_upstream=dead.get(dead_ids[task.pk]) if task.pk in dead_ids else None,
+            )
 
     def _button(self, task: Any) -> tuple[str, str] | None:
-        """Return the label and URL of the row's button, if the user may retry or cancel the task."""
         task_admin: Any = self.model_admin
         action = RETRY if task.state in REVIVABLE else CANCEL
         applies = action is RETRY or not (task.state == State.COMPLETED or task.cancel_requested_at)
@@ -313,23 +346,23 @@ def _last_error_messages(alias: str, failed_ids: Sequence[UUID], calls: Mapping[
     return {id_: first_line(secrets.get(id_, unknown).mask(text), MAX_ERROR_LENGTH) for id_, text in messages}
 
 
-def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> dict[str, Any]:
+def _build_row(task: Any, call: ShownCall, message: str, wait: Wait | None, site: str) -> Row:
     error = "" if is_stop(task.error_class) else visible(error_name(task.error_class or ""))
     short_error = error.rpartition(".")[2]
-    return {
-        "id": task.pk,
-        "label": _("Select %s") % str(call),
-        "state": _state_cell(task),
-        "function": call.link(site, task.pk),
-        "module": call.module,
-        "error": f"{short_error}: {message}" if message else short_error,
-        "error_title": f"{error}: {message}" if message else error,
-        "queue": format_name(task.queue, MAX_QUEUE_LENGTH),
-        "priority": task.priority,
-        "attempts": "" if wait and not attempts_used(task) else f"{attempts_used(task)}/{attempts_allowed(task)}",
-        "when": _wait_cell(wait, task.now) if wait else _timing_cell(task),
-        "age": _age_cell(task),
-    }
+    return Row(
+        id=task.pk,
+        label=_("Select %s") % str(call),
+        state=_state_cell(task),
+        function=call.link(site, task.pk),
+        module=call.module,
+        error=f"{short_error}: {message}" if message else short_error,
+        error_title=f"{error}: {message}" if message else error,
+        queue=format_name(task.queue, MAX_QUEUE_LENGTH),
+        priority=task.priority,
+        attempts="" if wait and not attempts_used(task) else f"{attempts_used(task)}/{attempts_allowed(task)}",
+        when=_wait_cell(wait, task.now) if wait else _timing_cell(task),
+        age=_age_cell(task),
+    )
 
 
 def _age_cell(task: Any) -> SafeString | str:

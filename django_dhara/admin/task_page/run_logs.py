@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db.models import F
 from django.utils import timezone
@@ -34,6 +34,21 @@ _RECORD = (
 _OUTPUT = '<pre id="dhara-line-{number}" class="dhara-output"><time>{time} </time><samp>{message}\n</samp></pre>'
 
 
+class RunLink(NamedTuple):
+    lease: int
+    attempt: int
+    time: str
+    #: How the run has ended.
+    badge: SafeString
+    is_shown: bool
+
+
+class Row(NamedTuple):
+    html: SafeString
+    #: The number of lines that were left out just before this one.
+    left_out: int
+
+
 def build_section(task: Any, requested: str) -> dict[str, Any]:
     stored = logs.list_logs(task.database, task.pk)
     selected = next((log for log in stored if str(log.lease) == requested), None)
@@ -54,14 +69,13 @@ def build_section(task: Any, requested: str) -> dict[str, Any]:
     }
 
 
-def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[dict[str, Any]]:
+def _link_runs(task: Any, stored: list[RunLog], shown: int) -> Iterator[RunLink]:
     attempts = Attempt.objects.using(task.database).filter(task_id=task.pk, lease__in=[log.lease for log in stored])
     attempts = attempts.exclude(started_at=F("ended_at"), message__startswith="The breaker ")  # see `is_given_up()`
     failures = {attempt.lease: attempt for attempt in attempts.only("lease", "ended", "error_class")}
     for log in reversed(stored):
         badge = _outcome_badge(task, log, failures.get(log.lease))
-        time = relative_time_html(log.claimed_at, task.now)
-        yield {"lease": log.lease, "attempt": log.attempt, "time": time, "badge": badge, "is_shown": log.lease == shown}
+        yield RunLink(log.lease, log.attempt, relative_time_html(log.claimed_at, task.now), badge, log.lease == shown)
 
 
 def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeString:
@@ -75,12 +89,12 @@ def _outcome_badge(task: Any, log: RunLog, failure: Attempt | None) -> SafeStrin
     return colored_label("canceled", "⊘", _("Stopped"))
 
 
-def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[dict[str, Any]]:
+def _to_rows(lines: list[logs.DisplayedLine]) -> Iterator[Row]:
     levels, zone, previous = logging.getLevelNamesMapping(), timezone.get_current_timezone(), 0
     for line in lines:
         level = levels.get(line.level, logging.INFO)
         look = "dhara-dead" if level >= logging.ERROR else "dhara-pending" if level >= logging.WARNING else ""
         time = line.time.astimezone(zone).time().isoformat("milliseconds")
-        html = format_html(_RECORD if line.level else _OUTPUT, **line._asdict() | {"time": time, "look": look})
-        yield {"html": html, "left_out": line.number - previous - 1}
+        fields = {**line._asdict(), "time": time, "look": look}
+        yield Row(format_html(_RECORD if line.level else _OUTPUT, **fields), line.number - previous - 1)
         previous = line.number

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import datetime
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.utils.html import format_html
@@ -84,6 +84,41 @@ class TimeAxis:
         return format_html(_BAR, color, "dhara-idle" * is_wait, f"{min(left, 100 - width):.2f}", f"{width:.2f}")
 
 
+class CalledTask(NamedTuple):
+    """A task that a step has called, formatted for the template."""
+
+    link: SafeString | str
+    badge: SafeString | str = ""
+    bar: SafeString | str = ""
+    duration: str = ""
+
+
+class Row(NamedTuple):
+    """A step, formatted for the template."""
+
+    kind: str
+    name: SafeString
+    color: str
+    badge: SafeString
+    started_at: datetime
+    started: str
+    #: How long the step took or has taken so far, and when an open wait ends.
+    duration: SafeString | str
+    #: The value on one line. `value` is its indented text, if it is too long for that line.
+    summary: str
+    value: str
+    is_cut: bool
+    size: str
+    gauge: Gauge | None
+    calls: list[CalledTask]
+    more_calls: int
+    error: str
+    bar: SafeString
+    #: The name to post for the step's action, and the action that applies to the step, if any.
+    argument: str
+    action: TaskAction | None = None
+
+
 def steps_context(data: TaskData, last: str, *, may_see_logs: bool) -> dict[str, Any]:
     """Return the template context for the steps of a task. `last` is the value of the query parameter."""
     total, task = data.step_count, data.task
@@ -114,7 +149,7 @@ def steps_context(data: TaskData, last: str, *, may_see_logs: bool) -> dict[str,
     axis = TimeAxis(chain.from_iterable(spans or [(data.now,)]))
     return {
         "steps": [
-            _format_step(data, step, page, called, axis) | {"action": actions.get((step.kind, step.name))}
+            _format_step(data, step, page, called, axis)._replace(action=actions.get((step.kind, step.name)))
             for step in page
         ],
         "axis": axis.labels,
@@ -150,7 +185,7 @@ def confirmation_context(task: Any, action: TaskAction, name: str) -> dict[str, 
 
 def _format_step(
     data: TaskData, step: DisplayedStep, page: list[DisplayedStep], called: dict[UUID, Task], axis: TimeAxis
-) -> dict[str, Any]:
+) -> Row:
     # An `each()` that has failed has two rows: its position, and its failure.
     namesakes = [other for other in page if other.kind != step.kind and step_name(other.name) == step_name(step.name)]
     color, sign, label = _status(data, step, has_failed=any(other.state == StepState.FAILED for other in namesakes))
@@ -161,24 +196,25 @@ def _format_step(
     )
     text = "" if step.error else step.value or ""
     is_long = len(text) > SHORT_VALUE_LENGTH
-    return {
-        "kind": _("Code") if step.name.startswith(BEFORE) else str(kind.label),
-        "name": format_name(display_name(step.name)),
-        "badge": colored_label(color, sign, label),
-        "started_at": step.started_at,
-        "started": exact_time(step.started_at),
-        "duration": _describe_duration(data, step),
-        "summary": visible(text[:SHORT_VALUE_LENGTH]) + "…" * is_long,
-        "value": indent_json(text, 2 * MAX_VALUE_LENGTH) if is_long else "",
-        "is_cut": step.is_cut,
-        "size": format_number(step.size),
-        "gauge": step.progress and _gauge(step.progress, is_open=step.state == StepState.OPEN),
-        "calls": [_format_call(data, id_, called.get(id_), axis) for id_ in step.tasks],
-        "more_calls": step.task_count - len(step.tasks),
-        "error": visible_lines(step.error),
-        "bar": axis.draw(*_span(data, step), color, is_wait=step.kind in WAIT_KINDS),
-        "argument": step.name,
-    }
+    return Row(
+        kind=_("Code") if step.name.startswith(BEFORE) else str(kind.label),
+        name=format_name(display_name(step.name)),
+        color=color,
+        badge=colored_label(color, sign, label),
+        started_at=step.started_at,
+        started=exact_time(step.started_at),
+        duration=_describe_duration(data, step),
+        summary=visible(text[:SHORT_VALUE_LENGTH]) + "…" * is_long,
+        value=indent_json(text, 2 * MAX_VALUE_LENGTH) if is_long else "",
+        is_cut=step.is_cut,
+        size=format_number(step.size),
+        gauge=step.progress and _gauge(step.progress, is_open=step.state == StepState.OPEN),
+        calls=[_format_call(data, id_, called.get(id_), axis) for id_ in step.tasks],
+        more_calls=step.task_count - len(step.tasks),
+        error=visible_lines(step.error),
+        bar=axis.draw(*_span(data, step), color, is_wait=step.kind in WAIT_KINDS),
+        argument=step.name,
+    )
 
 
 def _is_current_wait(data: TaskData, step: DisplayedStep) -> bool:
@@ -199,7 +235,6 @@ def _status(data: TaskData, step: DisplayedStep, *, has_failed: bool) -> tuple[s
 
 
 def _describe_duration(data: TaskData, step: DisplayedStep) -> SafeString | str:
-    """Return how long the step took or has taken so far, and when an open wait ends."""
     if ended_at := _find_end(data, step):
         seconds = (ended_at - step.started_at).total_seconds()
         return format_duration(seconds) if seconds > 0 else ""  # an early message has no duration
@@ -220,15 +255,15 @@ def _gauge(progress: steps.Progress, *, is_open: bool) -> Gauge:
     return Gauge(None, ngettext("%s row", "%s rows", done) % format_number(done))
 
 
-def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> dict[str, str]:
+def _format_call(data: TaskData, id_: UUID, task: Any, axis: TimeAxis) -> CalledTask:
     if task is None:
-        return {"link": format_html(_("{} (deleted)"), id_), "badge": "", "bar": ""}
-    call = {"link": task.call.link(data.site, id_), "badge": state_badge(task.shown_state), "bar": ""}
+        return CalledTask(format_html(_("{} (deleted)"), id_))
+    call = CalledTask(task.call.link(data.site, id_), state_badge(task.shown_state))
     start, end = _span_of_task(data, task)
-    if start and end:
-        call["bar"] = axis.draw(start, end, task.state.lower())
-        call["duration"] = format_duration(max((end - start).total_seconds(), 0))
-    return call
+    if not (start and end):
+        return call
+    duration = format_duration(max((end - start).total_seconds(), 0))
+    return call._replace(bar=axis.draw(start, end, task.state.lower()), duration=duration)
 
 
 def _span(data: TaskData, step: DisplayedStep) -> tuple[datetime, datetime | None]:
