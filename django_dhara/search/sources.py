@@ -124,9 +124,7 @@ def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | 
 
     The index's first column is the function, so the key is looked up for every function that has idempotency keys.
     """
-    key_terms = [
-        term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)
-    ]
+    key_terms = [term for term in search.of("key") if not any(value.is_pattern for value in term.values)]
     if not key_terms:
         return None
     functions = [function for [function] in sql.on(alias)(_FUNCTIONS_WITH_KEYS, {"most": MAX_FUNCTIONS + 1})]
@@ -339,17 +337,13 @@ def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, 
 
 def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
     for term in search.of("queue"):
-        if all(value.exact or "*" not in value.text for value in term.values):
+        if not any(value.is_pattern for value in term.values):
             tasks = tasks.filter(queue__in=term.texts)
     return tasks
 
 
 def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Filter by finish time.
-
-    An `after` term refers to the enqueue time, but it is also a lower bound for the finish time, because a task cannot
-    finish before it is enqueued.
-    """
+    """An `after` term is a lower bound for the finish time too, because a task cannot finish before it is enqueued."""
     for term in (*search.of("after"), *search.of("finished_after")):
         tasks = tasks.filter(finished_at__gte=parse_moment(term.texts[0], now))
     for term in search.of("finished_before"):

@@ -164,7 +164,7 @@ def problems(row: Any) -> Iterator[ProblemText]:
                 "delete it. If you restore the row instead, retry the last task."
             ),
         )
-    elif row.last_state == State.DEAD and not row.last_task.is_resolved:
+    elif row.last_task and row.last_task.state == State.DEAD and not row.last_task.is_resolved:
         yield ProblemText(
             _("Last task dead"),
             _("The most recent task has used up all its attempts. The schedule is still active."),
@@ -175,7 +175,6 @@ def problems(row: Any) -> Iterator[ProblemText]:
 
 
 def badges(row: Any) -> list[SafeString]:
-    """Return the schedule's status as colored labels."""
     if row.paused_at:
         return [colored_label("pending", "‖", _("Paused"))]
     if labels := [colored_label("dead", "!", problem.label) for problem in problems(row)]:
