@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_dhara.management import burst_rounds, console
-from django_dhara.management.supervisor import Supervisor
+from django_dhara.management.supervisor import SupervisedProcess, Supervisor
 from django_dhara.management.worker_plan import PlannedWorker
 from django_dhara.management.worker_process import end_process, open_heartbeat_file
 from django_dhara.run.host import forks
@@ -28,19 +28,15 @@ _SEVERAL_GROUPS_MESSAGE = (
 
 def supervise(workers: list[PlannedWorker], options: dict[str, Any], stdout: Any) -> NoReturn:
     """Run each worker in a process of its own, and exit when all of them have ended."""
-    path, backends = options["heartbeat_file"], {worker.label: worker.backend for worker in workers}
-    files = {worker.label: f"{path}.{worker.file_suffix}" for worker in workers if path}
     supervisor = Supervisor(
-        _build_arguments(workers, files, options["metrics_port"]),
+        _plan_processes(workers, options["heartbeat_file"], options["metrics_port"]),
         burst=options["burst"],
-        heartbeat=open_heartbeat_file(path),
-        worker_heartbeats=files,
+        heartbeat=open_heartbeat_file(options["heartbeat_file"]),
         drain_seconds=max(worker.drain_seconds for worker in workers),
-        backends=backends,
         rounds=_plan_rounds(workers, options),
     )
-    aliases = dict.fromkeys(backends.values())
-    console.report(log_lines.SUPERVISOR_STARTED, stdout, workers=", ".join(backends), backends=", ".join(aliases))
+    labels, aliases = [worker.label for worker in workers], dict.fromkeys(worker.backend for worker in workers)
+    console.report(log_lines.SUPERVISOR_STARTED, stdout, workers=", ".join(labels), backends=", ".join(aliases))
     console.warn_of_rotation()
     stdout.flush()
     connections.close_all()  # a system check may have connected
@@ -49,17 +45,16 @@ def supervise(workers: list[PlannedWorker], options: dict[str, Any], stdout: Any
     end_process(code)
 
 
-def _build_arguments(workers: list[PlannedWorker], files: dict[str, str], port: int | None) -> dict[str, list[str]]:
+def _plan_processes(workers: list[PlannedWorker], path: str, port: int | None) -> list[SupervisedProcess]:
     if port and port + len(workers) > 65_536:
         raise CommandError(f"--metrics-port {port}: {len(workers)} workers need consecutive ports up to 65535.")
-    return {
-        worker.label: [
-            *worker.arguments,
-            *([f"--heartbeat-file={files[worker.label]}"] if files else []),
-            *([f"--metrics-port={port + index}"] if port else []),
-        ]
-        for index, worker in enumerate(workers)
-    }
+    processes = []
+    for index, worker in enumerate(workers):
+        file = f"{path}.{worker.file_suffix}" if path else ""
+        arguments = worker.arguments + ([f"--heartbeat-file={file}"] if file else [])
+        arguments += [f"--metrics-port={port + index}"] if port else []
+        processes.append(SupervisedProcess(worker.label, arguments, worker.backend, file))
+    return processes
 
 
 def refuse(workers: list[PlannedWorker]) -> NoReturn:

@@ -69,11 +69,11 @@ def stop_with(supervisor: int) -> None:
     threading.Thread(target=watch, name="dhara-supervisor", daemon=True).start()
 
 
-class _WorkerProcess:
-    """One worker, across its restarts."""
+class SupervisedProcess:
+    """One worker, across its restarts. `arguments` are appended to this process's own command line."""
 
-    def __init__(self, label: str, arguments: Sequence[str], backend: str) -> None:
-        self.label, self.backend, self._arguments = label, backend, arguments
+    def __init__(self, label: str, arguments: Sequence[str], backend: str, heartbeat_path: str = "") -> None:
+        self.label, self.arguments, self.backend, self._heartbeat_path = label, arguments, backend, heartbeat_path
         self.process: subprocess.Popen[bytes] | None = None
         #: What the current process has sent, or the last one if none is running.
         self.status: set[Status] = set()
@@ -106,8 +106,28 @@ class _WorkerProcess:
         """Whether the worker is down because a database refuses it."""
         return self._refusals >= MAX_REFUSALS
 
+    def is_hung(self) -> bool:
+        if self.is_running and self._heartbeat_path:
+            with suppress(FileNotFoundError):  # the worker is exiting
+                return time.time() - Path(self._heartbeat_path).stat().st_mtime > HUNG_SECONDS
+        return False
+
+    def find_problem(self) -> str:
+        """Say why the worker cannot run tasks, or return "" if it can."""
+        if self.keeps_failing:
+            problem = "keeps failing"
+        elif self.is_locked_out:
+            problem = "is refused by its database"
+        elif self.is_hung():
+            problem = "does not respond"
+        else:
+            problem = read_problem(Path(self._heartbeat_path)) if self._heartbeat_path and self.is_running else ""
+            if not (self.is_running and Status.CONNECTED in self.status) and monotonic() >= self.replace_by:
+                problem = problem or "is not running"
+        return problem and f"{self.label}: {problem}"
+
     def start(self) -> None:
-        command = [*map(str, autoreload.get_child_arguments()), *self._arguments, f"--supervisor={os.getpid()}"]
+        command = [*map(str, autoreload.get_child_arguments()), *self.arguments, f"--supervisor={os.getpid()}"]
         self._pipe, write_end = os.pipe()
         for descriptor in (self._pipe, write_end):
             os.set_blocking(descriptor, False)
@@ -185,32 +205,24 @@ class Supervisor:
     """Starts workers, replaces those that exit, and passes stop signals on to them. It gives up if none can work.
 
     Args:
-        arguments: for each worker's label, the arguments to append to this process's own command line.
         burst: do not replace workers, and exit when all have exited.
         heartbeat: the file that is touched while no worker hangs or keeps failing.
-        worker_heartbeats: the heartbeat file of each worker.
         drain_seconds: the longest drain of the workers.
-        backends: the backend of each worker.
         rounds: chooses the workers of a burst that run again after all have exited.
     """
 
     def __init__(
         self,
-        arguments: Mapping[str, Sequence[str]],
+        workers: list[SupervisedProcess],
         *,
         burst: bool,
         heartbeat: HeartbeatFile,
-        worker_heartbeats: Mapping[str, str],
         drain_seconds: float,
-        backends: Mapping[str, str],
         rounds: burst_rounds.Rounds | None = None,
     ) -> None:
         self.exit_deadline = ExitDeadline(drain_seconds)
-        self._all_workers = self._workers = [
-            _WorkerProcess(label, words, backends[label]) for label, words in arguments.items()
-        ]
-        self._rounds = rounds
-        self._is_burst, self._heartbeat, self._worker_heartbeats = burst, heartbeat, worker_heartbeats
+        self._all_workers = self._workers = workers
+        self._is_burst, self._heartbeat, self._rounds = burst, heartbeat, rounds
         self._signals = self._forwarded_signals = self._exit_code = 0
         #: Whether the drain began with SIGHUP or without a signal, after which SIGTERM does not count as a second one.
         self._drains_without_signal = False
@@ -237,8 +249,8 @@ class Supervisor:
     def _beat(self) -> None:
         """The file stays fresh if only a database is at fault, because a restart would stop the other workers too."""
         if not self._exit_code:  # the workers that were down have left the list
-            self._heartbeat.report("; ".join(filter(None, map(self._read_problem, self._workers))))
-        if any(worker.is_broken or self._is_hung(worker) for worker in self._workers):
+            self._heartbeat.report("; ".join(filter(None, (worker.find_problem() for worker in self._workers))))
+        if any(worker.is_broken or worker.is_hung() for worker in self._workers):
             self._heartbeat.write_without_beat()
         else:
             self._heartbeat.beat()
@@ -248,11 +260,11 @@ class Supervisor:
         lost_backends = {worker.backend for worker in self._workers if worker.has_wrong_password}
         down = [each for each in self._workers if each.is_locked_out or each.is_broken]
         if down and not self._signals and all(each in down or each.backend in lost_backends for each in self._workers):
-            log_lines.SUPERVISOR_GIVES_UP.log(problems="; ".join(map(self._read_problem, down)))
+            log_lines.SUPERVISOR_GIVES_UP.log(problems="; ".join(worker.find_problem() for worker in down))
             self._exit_code = 1
             self._drain()
 
-    def _plan_round(self) -> list[_WorkerProcess]:
+    def _plan_round(self) -> list[SupervisedProcess]:
         busy = [worker.label for worker in self._all_workers if Status.RAN_TASKS in worker.status]
         for worker in self._all_workers:
             worker.status.clear()
@@ -285,7 +297,7 @@ class Supervisor:
                     if self._forwarded_signals > 1:
                         worker.process.send_signal(INTERRUPT)
 
-    def _attend(self, worker: _WorkerProcess) -> bool:
+    def _attend(self, worker: SupervisedProcess) -> bool:
         """Start a worker if it is due, or handle its exit. Returns False if it will not run again."""
         if worker.process is None:
             if self._signals:
@@ -301,25 +313,4 @@ class Supervisor:
         # A signal kills a worker only while it starts, before it has claimed anything.
         if code not in (0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP) or (code and not self._signals):
             self._exit_code = 1
-        return False
-
-    def _read_problem(self, worker: _WorkerProcess) -> str:
-        """Say why a worker cannot run tasks, or return "" if it can."""
-        if worker.keeps_failing:
-            problem = "keeps failing"
-        elif worker.is_locked_out:
-            problem = "is refused by its database"
-        elif self._is_hung(worker):
-            problem = "does not respond"
-        else:
-            path = self._worker_heartbeats.get(worker.label)
-            problem = read_problem(Path(path)) if path and worker.is_running else ""
-            if not (worker.is_running and Status.CONNECTED in worker.status) and monotonic() >= worker.replace_by:
-                problem = problem or "is not running"
-        return problem and f"{worker.label}: {problem}"
-
-    def _is_hung(self, worker: _WorkerProcess) -> bool:
-        if worker.is_running and (path := self._worker_heartbeats.get(worker.label)):
-            with suppress(FileNotFoundError):  # the worker is exiting
-                return time.time() - Path(path).stat().st_mtime > HUNG_SECONDS
         return False

@@ -44,15 +44,8 @@ def supervise(*labels, path=""):
     heartbeat = HeartbeatFile(str(path))
     heartbeat.begin()
     files = {label: f"{path}.{number}" for number, label in enumerate(labels) if path}
-    backends = {label: label.partition("/")[0] for label in labels}
-    watcher = supervisor.Supervisor(
-        dict.fromkeys(labels, ()),
-        burst=False,
-        heartbeat=heartbeat,
-        worker_heartbeats=files,
-        drain_seconds=0,
-        backends=backends,
-    )
+    workers = [supervisor.SupervisedProcess(each, (), each.partition("/")[0], files.get(each, "")) for each in labels]
+    watcher = supervisor.Supervisor(workers, burst=False, heartbeat=heartbeat, drain_seconds=0)
     for worker in watcher._workers:
         HeartbeatFile(files.get(worker.label, "")).begin()
         begin(worker, Status.STARTED, Status.CONNECTED)
@@ -74,7 +67,7 @@ def probe(watcher, path):
 
 
 def test_the_pause_before_a_restart_grows_only_while_a_worker_keeps_failing(clock):
-    worker = supervisor._WorkerProcess("eu", [], "eu")
+    worker = supervisor.SupervisedProcess("eu", [], "eu")
 
     def pause_after(code, seconds=0, status=(Status.STARTED,)):
         begin(worker, *status)
@@ -167,7 +160,7 @@ def test_an_idle_group_does_not_hide_a_wrong_password(clock, status, expected):
 
 
 def test_a_worker_gets_the_initial_environment_after_a_refusal_and_both_in_turn_if_it_cannot_start(clock):
-    worker = supervisor._WorkerProcess("eu", [], "eu")
+    worker = supervisor.SupervisedProcess("eu", [], "eu")
     fail(worker, 1, Status.STARTED)
     assert not worker._rereads_environment
     fail(worker, 1, *REFUSED)
@@ -187,14 +180,7 @@ def test_an_overwritten_initial_environment_is_not_used(monkeypatch, contents):
 @pytest.mark.parametrize(("signals", "exit_code", "count"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
 def test_a_burst_has_no_further_round_after_a_signal_or_a_failure(signals, exit_code, count):
     rounds = SimpleNamespace(choose_next=lambda busy: ["eu"])
-    watcher = supervisor.Supervisor(
-        {"eu": []},
-        burst=True,
-        heartbeat=HeartbeatFile(),
-        worker_heartbeats={},
-        drain_seconds=0,
-        backends={"eu": "eu"},
-        rounds=rounds,
-    )
+    workers = [supervisor.SupervisedProcess("eu", [], "eu")]
+    watcher = supervisor.Supervisor(workers, burst=True, heartbeat=HeartbeatFile(), drain_seconds=0, rounds=rounds)
     watcher._signals, watcher._exit_code = signals, exit_code
     assert len(watcher._plan_round()) == count

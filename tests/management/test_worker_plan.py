@@ -14,7 +14,7 @@ from django_dhara.conf import Options
 from django_dhara.lifecycle.current import current_run
 from django_dhara.management import burst_rounds, worker_plan
 from django_dhara.management.commands.dhara_worker import Command
-from django_dhara.management.several_workers import _build_arguments
+from django_dhara.management.several_workers import _plan_processes
 from django_dhara.run import thread_safety
 
 BACKEND = "django_dhara.backend.DharaBackend"
@@ -55,7 +55,7 @@ def test_flags_replace_the_variable_and_narrow_the_other_queues(monkeypatch):
 def test_a_backend_gets_the_groups_of_its_queues_and_each_worker_finds_its_own_part():
     line = "--backend=media,post --capacity=video:processes=1 --capacity=mail:threads=1"
     workers = plan(line)
-    arguments = _build_arguments(workers, {}, 9100)
+    arguments = {each.label: each.arguments for each in _plan_processes(workers, "", 9100)}
     assert [*arguments] == ["media", "media/video", "post", "post/mail"]
     for port, worker in enumerate(workers, 9100):
         [own] = plan(" ".join([line, *arguments[worker.label]]))
