@@ -310,7 +310,7 @@ def test_the_end_of_a_pause_is_read_in_the_same_way(text, message):
 
 @pytest.mark.parametrize("name", ["default reports", "default;reports", '"default"'])
 def test_queues_that_are_not_separated_by_commas_are_refused(name):
-    from django_dhara.management.worker_queues import select_queues
+    from django_dhara.management.worker_plan import select_queues
 
     options = {"queues": (), "exclude_queues": (name,)}
     with pytest.raises(CommandError, match="Did you mean default"):

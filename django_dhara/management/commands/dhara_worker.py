@@ -35,9 +35,8 @@ from django_dhara.management import (
     worker_plan,
 )
 from django_dhara.management.supervisor import SupervisedWorker, stop_with
-from django_dhara.management.worker_plan import PlannedWorker
+from django_dhara.management.worker_plan import PlannedWorker, select_queues
 from django_dhara.management.worker_process import WorkerProcess, open_heartbeat_file
-from django_dhara.management.worker_queues import select_queues
 from django_dhara.run.host import forks, output, terminal_mode
 from django_dhara.run.processes import interpreters
 from django_dhara.run.processes.child_starter import ChildStarter
