@@ -15,6 +15,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
@@ -23,6 +24,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django_dhara import conf
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
+from django_dhara.conf.values import parse_bool
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.management import database_errors
 from django_dhara.tasks.shards import expand, is_sharded
@@ -151,18 +153,13 @@ class OneList(argparse.Action):
 
 def add_switch(parser: CommandParser, flag: str, variable: str, help: str, default: bool | None = False) -> None:
     """Add `--flag` and `--no-flag`."""
-    add(parser, flag, variable, help, read=parse_bool, action=argparse.BooleanOptionalAction, default=default)
+    read = partial(_parse_setting, parse_bool)
+    add(parser, flag, variable, help, read=read, action=argparse.BooleanOptionalAction, default=default)
 
 
 def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None:
     """Add an option that overrides one of the backend's OPTIONS."""
-
-    def parse(raw: str) -> Any:
-        try:
-            return conf.parse(option, raw)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(f"{error}, not {raw!r}") from None
-
+    parse = partial(_parse_setting, partial(conf.parse, option))
     help += f" Default: {option.upper()} in the backend's OPTIONS, or {conf.OPTIONS[option].default:g}."
     metavar = "SECONDS" if option.endswith("seconds") else "N"
     add(parser, flag, f"DHARA_{option.upper()}", help, read=parse, dest=option, metavar=metavar)
@@ -170,6 +167,13 @@ def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None
 
 def add_backend(parser: CommandParser) -> None:
     add(parser, "--backend", "DHARA_BACKEND", "Alias in TASKS.", default="default", metavar="ALIAS")
+
+
+def _parse_setting(parse: Callable[[str], Any], raw: str) -> Any:
+    try:
+        return parse(raw)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error}, not {raw!r}") from None
 
 
 def parse_count(raw: str) -> int:
@@ -211,12 +215,6 @@ def one_of(*words: str) -> Callable[[str], str]:
         return raw
 
     return parse
-
-
-def parse_bool(raw: str) -> bool:
-    if raw.lower() not in ("1", "true", "yes", "on", "0", "false", "no", "off"):
-        raise argparse.ArgumentTypeError(f"must be true or false, not {raw!r}")
-    return raw.lower() in ("1", "true", "yes", "on")
 
 
 def parse_name(raw: str) -> str:
