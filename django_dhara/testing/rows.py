@@ -74,6 +74,7 @@ class DatabaseStore:
         self._set_aside: set[UUID] = set()
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
+        """Claim one ready task (pending -> running), or return None."""
         if self._queues == ():
             return None
         self._wake_receivers()  # in a TestCase, `send()` wakes no task, because its transaction never commits
@@ -123,20 +124,24 @@ class DatabaseStore:
         return bool(changes)
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
+        """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
         ending = Ending(run.claim.id, run.claim.lease, outcome, run.seconds)
         max_interrupted = run.options.max_interrupted
         [settled] = lifecycle.settle(self._execute, run.worker, [ending], max_interrupted=max_interrupted)
         return settled.state
 
     def request_cancel(self, run: Run) -> None:
+        """Record a cancellation request for the running task, as `cancel()` does."""
         row = Task.objects.using(self._database).filter(id=run.claim.id, lease=run.claim.lease)
         row.filter(cancel_requested_at=None).update(cancel_requested_at=Now())
 
     def set_aside(self, id_: UUID) -> None:
+        """Temporarily hide a waiting task, so that it is not claimed and `next_due` ignores it."""
         self._set_aside.add(id_)
         self._queued_tasks().filter(id=id_).update(run_at=F("run_at") + ASIDE)
 
     def end(self) -> None:
+        """Undo `set_aside` for all tasks, and restore the session. Only `results` may follow."""
         if self._set_aside:
             Task.objects.using(self._database).filter(self._is_set_aside()).update(run_at=F("run_at") - ASIDE)
         self._execute.end()
@@ -146,6 +151,7 @@ class DatabaseStore:
         return Q(id__in=self._set_aside, run_at__gt=Now() + ASIDE / 2)
 
     def follow(self, run: Run) -> None:
+        """Enqueue or release the tasks that depend on a finished task, unless `settle` has already done so."""
         advance = Advance([run.claim.id])
         if getattr(run.outcome, "step", None) is not None:
             advance.suspended.add(run.claim.id)
@@ -167,6 +173,7 @@ class DatabaseStore:
         return cast("datetime", now)
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
+        """Return the time until the next task is due, or None. Due times up to `after` and parked tasks are ignored."""
         paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
         waiting_tasks = self._timed_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
         waiting_tasks = waiting_tasks.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
@@ -177,15 +184,18 @@ class DatabaseStore:
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:
+        """Simulate the passing of time: move back the due times of tasks, and the deadlines of their waits."""
         self._open_waits(self._timed_tasks()).update(deadline=F("deadline") - back)
         self._timed_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
+        """Undo `shift` for tasks that are still waiting."""
         self._open_waits(self._timed_tasks()).filter(deadline__gt=Now()).update(deadline=F("deadline") + forth)
         self._timed_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
         self._queued_tasks().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
 
     def open_waits(self, kind: StepKind) -> list[tuple[UUID, str, bool]]:
+        """Return the task and name of each open wait, and whether it has a deadline. The next to end comes first."""
         if self._queues == ():
             return []
         steps = self._open_waits(self._queued_tasks().on_queues(self._queues or ())).filter(kind=kind)
@@ -193,10 +203,12 @@ class DatabaseStore:
         return [(task, name, deadline is not None) for task, name, deadline in rows]
 
     def end_wait(self, task: UUID, kind: StepKind, name: str) -> None:
+        """Move the deadline of a wait to the present, and make its task due."""
         Step.objects.using(self._database).filter(task_id=task, kind=kind, name=name).update(deadline=Now())
         self._queued_tasks().filter(id=task).update(run_at=Least("run_at", Now()))
 
     def results(self, ids: Collection[UUID]) -> list[TaskResult]:
+        """Return the results of these tasks in order, except for those that a function has deleted."""
         found = {row.id: result for row, result in read_results(Task.objects.using(self._database).filter(id__in=ids))}
         return [found[id_] for id_ in ids if id_ in found]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Protocol
+from typing import Any
 
 from django.utils import timezone
 
@@ -21,7 +21,6 @@ from django_dhara.run import announcements
 from django_dhara.schedules import contexts, define, tick
 from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
-from django_dhara.tasks.recurrence import Recurrence
 from django_dhara.tasks.routing import on_shard
 from django_dhara.tasks.shards import expand
 from django_dhara.testing.backends import MemoryBackend, get_backend
@@ -30,27 +29,6 @@ from django_dhara.testing.backends import MemoryBackend, get_backend
 Fired = tuple[datetime, TaskResult]
 #: The maximum number of due schedules to read. It is high enough to be effectively unlimited.
 MAX_SCHEDULES = 1_000_000
-
-
-class FireableSchedule(Protocol):
-    """The interface to a schedule that a test can fire."""
-
-    name: str
-    #: The name without its scope, such as a tenant.
-    given_name: str
-    function: str
-    recurrence: Recurrence
-    #: The task's arguments, in the form {"args": [...], "kwargs": {...}}.
-    arguments: dict[str, Any]
-
-    def next_slot(self) -> datetime | None:
-        """Return the next slot (scheduled time) in UTC, or None if the schedule is paused or has ended."""
-
-    def go_to(self, moment: datetime) -> None:
-        """Rewind or advance the schedule to this time, as if no later slot had fired."""
-
-    def take(self, slots: Sequence[datetime]) -> list[Fired]:
-        """Enqueue a task for each of these slots. They must be consecutive, starting at the schedule's next slot."""
 
 
 def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
@@ -73,20 +51,24 @@ class DatabaseSchedule:
 
     def __init__(self, backend: DharaBackend, row: Any) -> None:
         self._backend, self._row, self._database = backend, row, backend.settings.database
+        #: `arguments` has the form {"args": [...], "kwargs": {...}}. `given_name` lacks the scope, such as a tenant.
         self.name, self.function, self.arguments = row.name, row.function, row.payload
         self.given_name, self.recurrence = contexts.given_name(row), define.load_recurrence(row)
 
     def next_slot(self) -> datetime | None:
+        """Return the next slot (scheduled time) in UTC, or None if the schedule is paused or has ended."""
         slot = self._row.next_slot
         return None if slot is None or self._row.paused_at else to_utc(slot)
 
     def go_to(self, moment: datetime) -> None:
+        """Rewind or advance the schedule to this time, as if no later slot had fired."""
         history = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
         history.filter(slot__gt=to_django_datetime(moment, self._database)).delete()
         last = history.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
         self._set_next_slot(self.recurrence.after(moment), last_slot=last)
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
+        """Enqueue a task for each of these slots. They must be consecutive, starting at the schedule's next slot."""
         may_overlap = self._row.may_overlap
         self._set_next_slot(slots[0], may_overlap=True)  # fire even if the previous task has not ended
         execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
@@ -148,3 +130,7 @@ class MemorySchedule:
         parsed = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [info.slot for info in parsed if info is not None and info.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)
+
+
+#: A schedule that a test can fire. Both classes have the same attributes and methods.
+FireableSchedule = DatabaseSchedule | MemorySchedule
