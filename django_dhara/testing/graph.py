@@ -62,7 +62,10 @@ def upstreams(entry: Entry) -> list[Entry]:
 
 def dead_blockers(entry: Entry) -> list[Entry]:
     """Return the dead tasks that hold up this entry, directly or through others."""
-    waiting = _find_reachable([entry], lambda each: upstreams(each) if each.awaits else [])
+    return _dead_upstreams(_find_reachable([entry], lambda each: upstreams(each) if each.awaits else []))
+
+
+def _dead_upstreams(waiting: Iterable[Entry]) -> list[Entry]:
     return [up for each in waiting if each.awaits == "succeeded" for up in upstreams(each) if up.state is State.DEAD]
 
 
@@ -96,8 +99,7 @@ def as_input(upstream: Entry, receiver: Entry) -> Entry:
 def find_dead_upstream(end: Entry) -> Entry | None:
     """Return a dead task that keeps the end of a chain or a batch from starting."""
     waiting = _find_reachable([end] * _ends_group(end), lambda node: node.after if node.state is State.HELD else [])
-    held = (node for node in waiting if node.state is State.HELD and node.awaits == "succeeded")
-    return next((upstream for node in held for upstream in upstreams(node) if upstream.state is State.DEAD), None)
+    return next(iter(_dead_upstreams(node for node in waiting if node.state is State.HELD)), None)
 
 
 def _ends_group(entry: Entry) -> bool:
@@ -133,12 +135,7 @@ def tally(entry: Entry) -> FlowTally:
     members = _find_reachable([entry], _linked)[1:]
     unfinished = [member for member in members if member.state not in FINAL]
     completed = sum(member.state is State.COMPLETED or member.reason == NOT_NEEDED for member in members)
-    is_stuck = all(member.awaits for member in unfinished) and any(
-        upstream.state is State.DEAD
-        for held in (entry, *unfinished)
-        if held.awaits == "succeeded"
-        for upstream in upstreams(held)
-    )
+    is_stuck = all(member.awaits for member in unfinished) and bool(_dead_upstreams([entry, *unfinished]))
     has_started = any(member.claim.lease for member in members)
     counts = Members(completed, len(members) - completed - len(unfinished), len(unfinished), has_started, is_stuck)
     state = State.COMPLETED if entry.reason == NOT_NEEDED else entry.state

@@ -60,31 +60,22 @@ def assert_throttles(
         AssertionError: the assertion fails. The message lists what was throttled.
     """
     __tracebackhide__ = True
-    with _recording_throttles() as throttles:
-        yield
-    expected = None if seconds is None else limits.throttle_seconds(seconds)
-    if not any(_matches(throttled_key, limit, key) and expected in (None, delay) for throttled_key, delay in throttles):
-        duration = "" if expected is None else f" for {expected:g} s"
-        actual = (
-            ", ".join(f"{_format_key(throttled_key)} for {delay:g} s" for throttled_key, delay in throttles)
-            or "nothing"
-        )
-        raise AssertionError(
-            f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
-        )
-
-
-@contextmanager
-def _recording_throttles() -> Iterator[list[tuple[str, float]]]:
     throttle = limits.throttle_keys
     throttles: list[tuple[str, float]] = []
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        throttles.extend((key, limits.throttle_seconds(delay)) for key in keys)
+        throttles.extend((each, limits.throttle_seconds(delay)) for each in keys)
 
     with mock.patch.object(limits, "throttle_keys", record), mock.patch.dict(_recordings, {record: throttles}):
-        yield throttles
+        yield
+    expected = None if seconds is None else limits.throttle_seconds(seconds)
+    if not any(_matches(throttled_key, limit, key) and expected in (None, delay) for throttled_key, delay in throttles):
+        duration = "" if expected is None else f" for {expected:g} s"
+        actual = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in throttles) or "nothing"
+        raise AssertionError(
+            f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
+        )
 
 
 @contextmanager

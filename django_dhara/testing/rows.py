@@ -77,7 +77,9 @@ class DatabaseStore:
         """Claim one ready task (pending -> running), or return None."""
         if self._queues == ():
             return None
-        self._wake_receivers()  # in a TestCase, `send()` wakes no task, because its transaction never commits
+        # In a TestCase, `send()` wakes no task, because its transaction never commits.
+        if receivers := waits.tasks_with_messages(self._execute, limit=MAX_COUNT):
+            waits.wake_answered(self._execute, receivers)
         claim = self._claim_next(worker, unknown)
         if claim is None and self._sweep():
             return self._claim_next(worker, unknown)
@@ -88,10 +90,6 @@ class DatabaseStore:
         for call in scheduled_task_signals(type(self._backend), self._database, tasks) if tasks else ():
             call()
         return bool(tasks)
-
-    def _wake_receivers(self) -> None:
-        if receivers := waits.tasks_with_messages(self._execute, limit=MAX_COUNT):
-            waits.wake_answered(self._execute, receivers)
 
     def _claim_next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""

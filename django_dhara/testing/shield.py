@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
@@ -55,7 +54,7 @@ class Shield:
     def __enter__(self) -> Self:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block and not connection.needs_rollback and not connection.closed_in_transaction:
-                self._saved.append(_SavedTransaction.of(connection))
+                self._saved.append(_SavedTransaction(connection))
         return self
 
     @property
@@ -91,36 +90,23 @@ class Shield:
             ) from error
 
 
-@dataclass(slots=True)
 class _SavedTransaction:
-    """A connection with an open transaction, and its state at the start of the call."""
+    """Saves the state of a connection with an open transaction, and patches the connection until `restore()`."""
 
-    connection: BaseDatabaseWrapper
-    savepoint: str | None
-    depth: int
-    blocks: list[Any]
-    hooks: int
-    #: Methods that an outer `Shield` has already replaced. Shields nest when a task enqueues another one inline.
-    methods: dict[str, Any]
-
-    @classmethod
-    def of(cls, connection: BaseDatabaseWrapper) -> _SavedTransaction:
-        saved_transaction = cls(
-            connection,
-            connection.savepoint(),  # an atomic() block here would make atomic(durable=True) fail
-            len(connection.savepoint_ids),
-            list(connection.atomic_blocks),
-            len(connection.run_on_commit),
-            {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__},
-        )
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+        self.savepoint = connection.savepoint()  # an atomic() block here would make atomic(durable=True) fail
+        self.depth, self.hooks = len(connection.savepoint_ids), len(connection.run_on_commit)
+        self.blocks = list(connection.atomic_blocks)
+        #: Methods that an outer `Shield` has already replaced. Shields nest when a task enqueues another one inline.
+        self.methods = {name: connection.__dict__[name] for name in _PATCHED_METHODS if name in connection.__dict__}
         state_of(connection).test_savepoints += 1
-        connection.atomic_blocks[:] = map(_as_test_block, saved_transaction.blocks)
+        connection.atomic_blocks[:] = map(_as_test_block, self.blocks)
         # Disable `close()`. Long-running tasks often call `close_old_connections()`, which would close this connection
         # because autocommit is off.
         connection.__dict__["close"] = lambda: None
-        connection.__dict__["on_commit"] = saved_transaction.on_commit
-        connection.__dict__["savepoint_commit"] = saved_transaction.savepoint_commit
-        return saved_transaction
+        connection.__dict__["on_commit"] = self.on_commit
+        connection.__dict__["savepoint_commit"] = self.savepoint_commit
 
     @property
     def is_dead(self) -> bool:
