@@ -56,8 +56,7 @@ from django_dhara.tasks.routing import on_shard
 from django_dhara.telemetry import log_lines
 from django_dhara.testing import graph, memory_steps
 from django_dhara.testing.collected import KeptCall, take_rows
-from django_dhara.testing.erasing import erase_unneeded
-from django_dhara.testing.memory import Entry, Memory, mark_running
+from django_dhara.testing.memory import Entry, Memory, erase_unneeded, mark_running
 from django_dhara.testing.plan import Plan
 from django_dhara.testing.shield import blocks_of_test_case
 from django_dhara.unique.deduplicate import copy_as_duplicate

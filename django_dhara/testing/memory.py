@@ -14,14 +14,15 @@ from django.utils import timezone
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
+from django_dhara.encoding import payload, private, stored_options
 from django_dhara.encoding.calls import restore_call_if_possible, stored_result_of
-from django_dhara.encoding.payload import types_of
 from django_dhara.lifecycle import Claim
 from django_dhara.limits.keys import split_line
 from django_dhara.logs.warn import warn_after_commit
 from django_dhara.run import execution
 from django_dhara.signals import current_task
 from django_dhara.states import (
+    ERASED,
     FINAL,
     QUEUED,
     CalledOff,
@@ -37,6 +38,7 @@ from django_dhara.states import (
 )
 from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry.task_warnings import TaskWarning, with_warning
+from django_dhara.testing import graph
 from django_dhara.testing.memory_steps import StepTable, StoredStep
 from django_dhara.testing.plan import NEVER, Plan
 
@@ -124,7 +126,7 @@ class Entry:
     def result(self) -> TaskResult:
         """A TaskResult that reflects the task's current state."""
         claim, has_current_attempt = self.claim, self.state in (State.RUNNING, State.COMPLETED)
-        args, kwargs = restore_call_if_possible(self.task, self.args, self.kwargs, types_of(claim.payload))
+        args, kwargs = restore_call_if_possible(self.task, self.args, self.kwargs, payload.types_of(claim.payload))
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
         if self.state is State.CANCELED:
             results.append_canceled_error(errors)
@@ -366,3 +368,47 @@ def _next_state(entry: Entry, outcome: Outcome, max_interrupted: int) -> State:
     is_interrupted_too_often = isinstance(outcome, Interrupted) and claim.interrupted >= max_interrupted
     is_dead = isinstance(outcome, Discarded) or is_exhausted or is_interrupted_too_often
     return State.DEAD if is_dead else entry.waits_as
+
+
+def erase_unneeded(entries: list[Entry]) -> None:
+    """Erase the data of COMPLETED tasks that have the `erase` option, by the rules of `pruning/retention.py`.
+
+    A task is skipped if an unfinished task or a call to `wait()` may still need its result.
+    """
+    erasable_entries = [
+        entry
+        for entry in entries
+        if entry.state is State.COMPLETED and not entry.is_erased and getattr(entry.task, "erase", False)
+    ]
+    if not erasable_entries:
+        return
+    unfinished = [entry for entry in entries if entry.state is not State.COMPLETED]
+    needed_ids = {id_ for entry in unfinished for id_ in (*entry.inputs, payload.followed(entry.claim.payload))}
+    needed_ids |= {str(called.id) for entry in unfinished for called in _unread_calls(entry)}
+    for entry in erasable_entries:
+        if entry.is_followed and str(entry.id) not in needed_ids and _parts_have_ended(entry):
+            _erase(entry)
+
+
+def _unread_calls(entry: Entry) -> list[Entry]:
+    """Return the tasks that this task has called, and whose results it has not stored in a step."""
+    records = [step.record for step in entry.steps.values() if step.record.kind is StepKind.CALL]
+    unread = [record for record in records if record.is_open or record.borrows_results]
+    return [called for record in unread for called in entry.called[record.name]]
+
+
+def _parts_have_ended(entry: Entry) -> bool:
+    part = graph.find_incomplete_part(entry)
+    return part is None or part.state in FINAL
+
+
+def _erase(entry: Entry) -> None:
+    entry.reason = None if entry.outcome == Completed("null") else ERASED
+    metadata = getattr(entry.task, "metadata", None) or {}
+    if not (metadata.get(private.KEEPS_ARGUMENTS) is True and entry.claim.function.startswith(private.MAIL_TASKS)):
+        entry.args, entry.kwargs, entry.is_erased = [], {}, True
+        entry.warnings = tuple(warning._replace(message="") for warning in entry.warnings)
+    entry.progress, entry.outcome = None, Completed("null")
+    entry.steps.clear()
+    entry.history = [(error_class, "", worker) for error_class, _, worker in entry.history]
+    entry.claim = replace(entry.claim, payload=stored_options.ERASED_PAYLOAD, checkpoint=None, history=None, line=None)
