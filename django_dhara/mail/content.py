@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, tzinfo
 from decimal import Decimal
 from email import message_from_bytes, policy
+from email.header import Header
+from email.headerregistry import BaseHeader
 from email.message import Message, MIMEPart
 from email.mime.base import MIMEBase
 from typing import Any
@@ -25,7 +27,6 @@ from django.utils import timezone
 from django.utils.functional import Promise
 
 from django_dhara.errors import PayloadTooLarge, PayloadTypeError
-from django_dhara.mail import parts
 
 #: The maximum size of a stored message. This allows for about 35 MB of attachments, which is more than most servers
 #: accept.
@@ -115,7 +116,7 @@ def _size(value: Any) -> int:
     if isinstance(value, EmailMessage):
         return _size([value.body, value.attachments, getattr(value, "alternatives", ())])
     if isinstance(value, Message):
-        return int(_size(parts.raw_payload(value)) * (0.74 if value["Content-Transfer-Encoding"] == "base64" else 1))
+        return int(_size(_raw_payload(value)) * (0.74 if value["Content-Transfer-Encoding"] == "base64" else 1))
     if isinstance(value, list | tuple):
         return sum(map(_size, value))
     return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 0
@@ -167,10 +168,49 @@ def _encode(value: Any, convert_other: Callable[[object], str]) -> Any:
 def _encode_as_text(value: Any) -> list[Any] | None:
     if isinstance(value, Message):
         kind, text = "part" if isinstance(value, MIMEPart) else "legacy part", b64encode(value.as_bytes()).decode()
-        return [kind, text, parts.find_changes(value, _DECODERS[kind](text))]
+        return [kind, text, _find_changes(value, _DECODERS[kind](text))]
     if isinstance(value, bytes | bytearray | memoryview):
         return ["bytes", b64encode(bytes(value)).decode()]
     return next(([cls.__name__, str(value)] for cls in (datetime, date, Decimal, UUID) if isinstance(value, cls)), None)
+
+
+def _raw_payload(part: Any) -> Any:
+    """Return the payload as the part holds it. `get_payload()` would replace bytes that it cannot decode."""
+    return part._payload  # noqa: SLF001
+
+
+def _find_changes(original: Message, parsed: Message) -> list[Any]:
+    """Return the headers of the part and of each subpart, each with its payload if that has changed.
+
+    When a part is written as bytes and parsed again, long headers are folded, and line endings are changed. That does
+    not matter to SMTP, but backends for HTTP services read the part's headers and payload as they are.
+    """
+    if len([*original.walk()]) != len([*parsed.walk()]):  # the part holds its subparts as text
+        return []
+    return [
+        [_headers(old), None if old.is_multipart() or _raw_payload(old) == _raw_payload(new) else _raw_payload(old)]
+        for old, new in zip(original.walk(), parsed.walk(), strict=True)
+    ]
+
+
+def _headers(part: Message) -> list[tuple[str, str, bool]]:
+    items: Any = part.raw_items()
+    return [
+        (name, value.encode() if isinstance(value, Header) else str(value), isinstance(value, BaseHeader))
+        for name, value in items
+    ]
+
+
+def _undo_changes(parsed: Message, changes: list[Any]) -> Message:
+    """Apply the result of `_find_changes()` to a parsed part, and return the part."""
+    for part, (headers, payload) in zip([*parsed.walk()], changes, strict=False):
+        for name in {*part}:
+            del part[name]
+        for name, value, is_structured in headers:
+            part.set_raw(name, policy.default.header_factory(name, value) if is_structured else value)
+        if payload is not None:
+            part.set_payload(payload)
+    return parsed
 
 
 class _LegacyPart(MIMEBase):
@@ -198,7 +238,7 @@ def _decode(value: Any) -> Any:
     if not isinstance(value, list):
         return value
     kind, encoded, *changes = value
-    return parts.undo_changes(_DECODERS[kind](encoded), *changes) if changes else _DECODERS[kind](encoded)
+    return _undo_changes(_DECODERS[kind](encoded), *changes) if changes else _DECODERS[kind](encoded)
 
 
 def _to_attachment(filename: Any, content: Any, mimetype: Any = None) -> Any:

@@ -684,7 +684,7 @@ def test_sendmail_hands_the_message_over_through_data():
     smtp.data.assert_called_once_with(b"text")
 
 
-@relies_on("Python", "_payload", "mail/parts.py")
+@relies_on("Python", "_payload", "mail/content.py")
 def test_a_mime_part_keeps_its_payload_as_text():
     """A payload that is not encoded must keep its bytes in the queue."""
     part = Message()
