@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from inspect import iscoroutinefunction
-from typing import Any
 
 from django.core.checks import CheckMessage, Warning
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -46,7 +45,9 @@ def _check_pool(database: str, backends: list[DatabaseBackend]) -> Iterator[Chec
         return
     counts = (count for backend in backends for count in _count_connections(backend, database))
     threads, coroutines = max(counts, key=sum, default=(0, 0))
-    size, needed = _pool_size(pool), threads + coroutines + SPARE_POOL_CONNECTIONS
+    sizes = pool if isinstance(pool, Mapping) else {}
+    size = sizes.get("max_size") or sizes.get("min_size", DEFAULT_POOL_SIZE)
+    needed = threads + coroutines + SPARE_POOL_CONNECTIONS
     if (threads or coroutines) and size < needed:
         yield Warning(
             f"DATABASES[{database!r}]['OPTIONS']['pool'] has {size} connections, but a worker may need {needed}: "
@@ -65,12 +66,6 @@ def _count_connections(backend: DatabaseBackend, database: str) -> Iterator[tupl
     for worker in capacity.own_workers(options) if database in (options.database, DEFAULT_DB_ALIAS) else ():
         coroutines = min(worker.async_connection_bound or worker.async_concurrency, worker.async_concurrency)
         yield 0 if worker.processes else worker.concurrency, coroutines if has_async else 0
-
-
-def _pool_size(pool: Any) -> int:
-    sizes = pool if isinstance(pool, Mapping) else {}
-    size: int = sizes.get("max_size") or sizes.get("min_size", DEFAULT_POOL_SIZE)
-    return size
 
 
 def queue_databases(backends: Iterable[DatabaseBackend]) -> dict[str, list[conf.Options]]:

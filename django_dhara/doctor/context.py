@@ -17,7 +17,6 @@ from django.db import DatabaseError
 from psycopg.rows import RowFactory, namedtuple_row, tuple_row
 
 from django_dhara.backend import DharaBackend
-from django_dhara.conf import Options
 from django_dhara.database import schema
 from django_dhara.database.session import Busy, Session
 from django_dhara.stats import current
@@ -27,6 +26,11 @@ STATEMENT_MS, LOCK_MS = 2000, 500
 #: Seconds after which the client gives up on a query, in case the server is unreachable.
 DEADLINE_SECONDS = 5.0
 
+_COLUMNS = "backend, function, interrupted, dead, failed, completed"
+#: A FROM clause with the statistics of finished runs. It reads two tables, because `stats.rollup` merges the per-minute
+#: rows into 15-minute rows.
+AGGREGATES = f"""(SELECT minute AS start, {_COLUMNS} FROM dhara_minute
+                    UNION ALL SELECT start, {_COLUMNS} FROM dhara_quarter) AS aggregate"""
 _Result = TypeVar("_Result")
 
 _SET_QUERY_LIMITS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
@@ -161,28 +165,14 @@ class DatabaseContext:
 
 
 class BackendContext:
-    """Gives checks access to one backend's options and workers.
+    """Gives checks access to one backend's options and workers."""
 
-    The `case` argument is the `DatabaseContext` of the backend's database.
-    """
-
-    def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
-        self.db, self.alias, self.limits = case, backend.alias, case.limits
-        self.options: Options = backend.settings
+    def __init__(self, db: DatabaseContext, backend: DharaBackend) -> None:
+        self.db, self.alias, self.limits, self.options = db, backend.alias, db.limits, backend.settings
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
         """Run a query like `DatabaseContext.rows`, with the backend's alias as the parameter `%(backend)s`."""
         return self.db.rows(statement, backend=self.alias, **parameters)
-
-    @property
-    def aggregates(self) -> str:
-        """A FROM clause with the statistics of finished runs.
-
-        It reads two tables, because `stats.rollup` merges the per-minute rows into 15-minute rows.
-        """
-        columns = "backend, function, interrupted, dead, failed, completed"
-        return f"""(SELECT minute AS start, {columns} FROM dhara_minute
-                    UNION ALL SELECT start, {columns} FROM dhara_quarter) AS aggregate"""
 
     @property
     def now(self) -> datetime:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.doctor.context import BackendContext
+from django_dhara.doctor.context import AGGREGATES, BackendContext
 from django_dhara.doctor.finding import Finding, FindingType, Severity, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.maintenance.pruner import get_retention_periods
@@ -51,7 +51,7 @@ def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
     [row] = case.rows(f"""
         SELECT coalesce(sum(dead) FILTER (WHERE start > statement_timestamp() - interval '1 hour'), 0)::int AS now,
                coalesce(sum(dead) FILTER (WHERE start <= statement_timestamp() - interval '1 hour'), 0)::int AS before
-        FROM {case.aggregates}
+        FROM {AGGREGATES}
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
     hourly_average = row.before / 24
     unresolved = row.now and row.now - _count_resolved(case)

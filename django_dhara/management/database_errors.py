@@ -34,7 +34,7 @@ def as_command_errors(alias: str = "") -> Iterator[None]:
         raise CommandError(_format_error(error, alias)) from error
 
 
-def _format_error(error: Error, alias: str = "") -> str:
+def _format_error(error: Error, alias: str) -> str:
     state = getattr(error.__cause__, "sqlstate", None) or ""
     database, reason = f"DATABASES[{alias or _failed_alias()!r}]", _error_reason(error)
     if is_not_migrated(error):
