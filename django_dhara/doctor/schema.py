@@ -337,7 +337,6 @@ def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def _models_with_tables(context: DatabaseContext) -> list[Any]:
-    """Return the models whose tables exist in the database."""
     rows = context.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_TABLE_OIDS}", tables=_table_names())
     names = {row.name for row in rows}
     return [model for model in _managed_models() if model._meta.db_table in names]  # noqa: SLF001

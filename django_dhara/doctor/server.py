@@ -198,7 +198,6 @@ def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
-    """Yield the timeouts of functions with atomic=True."""
     for path in registry.paths():
         task: Any = registry.known(path)
         if getattr(task, "atomic", False) and any(can_store(alias, task.backend) for alias in aliases):

@@ -180,7 +180,6 @@ def has_own_handler() -> bool:
 
 
 def _terminal_handlers() -> Iterator[logging.Handler]:
-    """Yield all handlers that print to the terminal, including `logging.lastResort`."""
     yield from filter(_is_terminal, _all_handlers())
     if logging.lastResort is not None:
         yield logging.lastResort

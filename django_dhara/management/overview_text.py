@@ -144,7 +144,6 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
 
 
 def _schedules_line(overview: Overview, schedule_overview: ScheduleOverview) -> str:
-    """Format a line with the number of schedules and the time until their next runs."""
     counts = schedule_overview.schedules
     states = [(_("%s late"), counts.late), (_("%s paused"), counts.paused), (_("%s ended"), counts.ended)]
     details = ", ".join(text % format_number(number) for text, number in states if number)

@@ -68,7 +68,6 @@ def add_flags(parser: CommandParser) -> None:
 
 
 def _add_selection(parser: CommandParser) -> None:
-    """Add the flags that select the queues and backends to serve."""
     flags.add(
         parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
         read=flags.parse_names, action=flags.OneList, default=(), metavar="NAMES",

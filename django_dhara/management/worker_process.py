@@ -90,7 +90,6 @@ class WorkerProcess:
         console.report(log_lines.METRICS_SERVED, self._stdout, worker=self._name, host=host, port=server.server_port)
 
     def _run(self) -> int:
-        """Run the worker. If the control loop raises an exception, log it and return 1."""
         try:
             return self._worker.run()
         except Exception:

@@ -166,7 +166,6 @@ def _filter_schedules(schedules: Sequence[FireableSchedule], target: DjangoTask 
 
 
 def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
-    """Return the schedule's upcoming slots (scheduled times), up to and including `end`."""
     first = schedule.next_slot()
     if first is None:
         return []
@@ -180,7 +179,6 @@ def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
 
 
 def _normalize_recurrence(when: Recurrence) -> Recurrence:
-    """Normalize a recurrence for comparison, and drop its name and arguments."""
     start, end = (None if moment is None else to_utc(moment) for moment in (when.start, when.end))
     line, tz = when.line and validate_cron_line(when.line), when.tz or settings.TIME_ZONE
     return replace(when, line=line, tz=tz, start=start, end=end, name="", args=(), kwargs={})

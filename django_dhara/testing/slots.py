@@ -126,7 +126,6 @@ class MemorySchedule:
         return self._backend.keep([row])[0]
 
     def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:
-        """Return the last slot (scheduled time) for which a task was enqueued."""
         parsed = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [info.slot for info in parsed if info is not None and info.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)

@@ -86,11 +86,6 @@ class Command(flags.Command):
 
 
 def _select_backends(alias: str, database: str) -> list[DharaBackend]:
-    """Return the backends to examine.
-
-    Raises:
-        CommandError: no backend matches.
-    """
     backends = flags.get_backends(alias) if alias else [flags.get_backend(each.alias) for each in dhara_backends()]
     backends = [backend for backend in backends if database in ("", backend.settings.database)]
     if not backends:
