@@ -85,13 +85,13 @@ def test_old_events_do_not_replace_one_that_is_delivered_during_the_replay(monke
             delivered = "UPDATE dhara_event SET published_at = now(), tasks = jsonb_build_object(%s::text, id)"
             cursor.execute(f"{delivered} WHERE id = %s", [show.module_path, *cursor.fetchone()])
 
-    def replay_batch(*arguments):
-        count = real(*arguments)
-        if actions:
-            actions.pop(0)()
-        return count
+    def replay_pass(*arguments):
+        for count in real(*arguments):
+            if actions:
+                actions.pop(0)()
+            yield count
 
-    other, real = connection.copy(), topics._replay_batch
+    other, real = connection.copy(), topics._replay_pass
     request.addfinalizer(other.close)
     actions = {
         "publisher": [lambda: publish([show.bind(product=0, price=99)])],
@@ -102,7 +102,7 @@ def test_old_events_do_not_replace_one_that_is_delivered_during_the_replay(monke
     if source == "other replay":
         publish([])
     monkeypatch.setattr(topics, "BATCH", 2)
-    monkeypatch.setattr(topics, "_replay_batch", replay_batch)
+    monkeypatch.setattr(topics, "_replay_pass", replay_pass)
     replay(PRICED, show, since=DAY)
     assert Task.objects.latest("id").payload["kwargs"]["price"] == 99
     assert not Event.objects.filter(tasks={}).exists()
