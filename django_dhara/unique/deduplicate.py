@@ -30,7 +30,12 @@ def rows_to_insert(database: str, rows: Sequence[Row]) -> list[Row]:
     """
     calls = group_by_unique_key(rows)
     existing_ids = find_existing(sql.on(database), calls)
-    _set_duplicate_results(database, [row for row in rows if row.twin_key in existing_ids], existing_ids)
+    if existing_ids:
+        existing_tasks = Task.objects.using(database).filter(id__in=set(existing_ids.values()))
+        results = {task.id: result for task, result in read_results(existing_tasks)}
+        for key, id_ in existing_ids.items():
+            for row in calls[key]:
+                row.result = copy_as_duplicate(results[id_])
     ids_to_insert = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing_ids}
     new_rows = [row for row in rows if row.twin_key is None or row.id in ids_to_insert]
     for row in new_rows if current_task.get() else ():
@@ -128,23 +133,12 @@ def merge_new_times(execute: sql.Execute, rows: Sequence[Row]) -> None:
     """After a bulk insert, give each new unique task the times that suit all the calls that were merged into it."""
     for equal_calls in group_by_unique_key(rows).values():
         row = _choose_call(equal_calls)
-        if (
-            row.enqueued_at
-            and len({(call.expires, call.task.run_after, call.delay_seconds) for call in equal_calls}) > 1
-        ):
+        times = {(call.expires, call.task.run_after, call.delay_seconds) for call in equal_calls}
+        if row.enqueued_at and len(times) > 1:
             calls, own = [*map(new_task, equal_calls)], new_task(row)
             if row.replaces:
                 calls = [call._replace(run_at=own.run_at, delay=own.delay) for call in calls]
             keys.merge(execute, UUID(row.id), calls)
-
-
-def _set_duplicate_results(database: str, rows: Sequence[Row], existing_ids: dict[bytes, UUID]) -> None:
-    if rows:
-        existing_tasks = Task.objects.using(database).filter(id__in=set(existing_ids.values()))
-        results = {task.id: result for task, result in read_results(existing_tasks)}
-        for row in rows:
-            assert row.twin_key is not None
-            row.result = copy_as_duplicate(results[existing_ids[row.twin_key]])
 
 
 def copy_as_duplicate(result: TaskResult) -> TaskResult:
