@@ -5,28 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import Parameter, Signature
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from django_dhara.compat import DjangoTask, signature
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks.parameters import parameters_of
 
-#: The maximum size of `_CachedSignature.forms`, which could otherwise grow without limit for a function with
-#: `**kwargs`.
+#: The most forms to remember for one function. With `**kwargs`, they could otherwise grow without limit.
 MAX_FORMS = 100
-
-
-class _CachedSignature(NamedTuple):
-    """The arguments that a function accepts."""
-
-    signature: Signature
-    #: The argument patterns that have already passed the check. Each is the number of positional arguments followed by
-    #: the keyword names.
-    forms: set[tuple[object, ...]]
-
-
-_signature_cache: WeakKeyDictionary[Callable[..., Any], _CachedSignature] = WeakKeyDictionary()
+#: Each function's signature, and the forms of the calls that have passed the check. A form is the number of positional
+#: arguments, followed by the keyword names.
+_signature_cache: WeakKeyDictionary[Callable[..., Any], tuple[Signature, set[tuple[object, ...]]]] = WeakKeyDictionary()
 #: Extra validators for functions whose signature does not specify the accepted arguments, such as the functions that
 #: `command()` creates.
 value_checks: WeakKeyDictionary[Callable[..., Any], Callable[[tuple[Any, ...], Mapping[str, Any]], None]] = (
@@ -45,23 +35,24 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     """
     cached = _signature_cache.get(task.func)
     if cached is None:
-        cached = _signature_cache[task.func] = _CachedSignature(signature(task.func), set())
+        cached = _signature_cache[task.func] = signature(task.func), set()
+    declared, forms = cached
     form = (len(args) + bool(task.takes_context), *kwargs)
-    if form in cached.forms:
+    if form in forms:
         return
     context = (None,) if task.takes_context else ()
     try:
-        cached.signature.bind(*context, *args, **kwargs)
+        declared.bind(*context, *args, **kwargs)
     except TypeError as error:
-        displayed_signature = cached.signature.replace(parameters=[*map(partial(_shown, task), parameters_of(task))])
+        displayed_signature = declared.replace(parameters=[*map(partial(_shown, task), parameters_of(task))])
         misplaced = _MISPLACED_OPTIONS & (kwargs.keys() - displayed_signature.parameters.keys())
         hint = " Pass options to using(), before enqueue()." if misplaced else ""
         raise ArgumentsError(f"{task.module_path}{displayed_signature}: {error}.{hint}") from None
     if check := value_checks.get(task.func):
         if values:
             check(args, kwargs)
-    elif len(cached.forms) < MAX_FORMS:
-        cached.forms.add(form)
+    elif len(forms) < MAX_FORMS:
+        forms.add(form)
 
 
 def _shown(task: DjangoTask, parameter: Parameter) -> Parameter:

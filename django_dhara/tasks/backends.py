@@ -90,9 +90,7 @@ def wake_at_commit(database: str, alias: str, queue: str) -> None:
 
 def dhara_backends() -> Iterator[DatabaseBackend]:
     """Return all DharaBackends in TASKS."""
-    for backend in task_backends.all():
-        if isinstance(backend, DatabaseBackend):
-            yield backend
+    yield from (backend for backend in task_backends.all() if isinstance(backend, DatabaseBackend))
 
 
 def get_dhara_backend(alias: str) -> DatabaseBackend:
@@ -115,6 +113,5 @@ def sender_for(alias: str) -> type[DatabaseBackend] | None:
 
 def wake(database: str, alias: str, queue: str) -> None:
     """Wake the workers of a queue, if this project has the backend `alias`."""
-    backend = next((candidate for candidate in task_backends.all() if candidate.alias == alias), None)
-    if isinstance(backend, DatabaseBackend) and backend.settings.notify:
+    if any(backend.alias == alias and backend.settings.notify for backend in dhara_backends()):
         notify.send(database, alias, [queue])

@@ -190,7 +190,10 @@ class TaskResult(DjangoTaskResult, Generic[R]):  # type: ignore[misc]  # the stu
 
     def _start_watch(self, timeout: object) -> tuple[Any, bool]:
         """Return a watcher for the task, and a flag that is True if the task is already known to have ended."""
-        watch = backend_of(self.task).watch(self.id, _timeout_to_seconds(timeout))
+        seconds = inf if timeout is None else to_seconds(timeout)
+        if not seconds >= 0:
+            raise ValueError(f"timeout must be zero or more seconds, a timedelta or None, not {timeout!r}.")
+        watch = backend_of(self.task).watch(self.id, seconds)
         if not watch.is_in_transaction:
             return watch, watch.is_over()
         self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
@@ -255,18 +258,6 @@ def _error_line(error: TaskError) -> str:
     lines, path = OUTPUT_HEADING.split(error.traceback)[0].strip().splitlines(), error.exception_class_path
     prefix = f"{path.removeprefix('builtins.')}:"
     return next((line for line in reversed(lines) if line.startswith(prefix)), lines[-1] if lines else path)
-
-
-def _timeout_to_seconds(timeout: object) -> float:
-    """Convert a timeout to seconds. None becomes infinity.
-
-    Raises:
-        ValueError: the value is negative or is not a duration.
-    """
-    seconds = inf if timeout is None else to_seconds(timeout)
-    if not seconds >= 0:
-        raise ValueError(f"timeout must be zero or more seconds, a timedelta or None, not {timeout!r}.")
-    return seconds
 
 
 def with_warnings(rows: Any) -> Any:
