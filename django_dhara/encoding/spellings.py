@@ -93,29 +93,21 @@ def _read_bytes(value: Any, exact: bool) -> bytes:
     return b64decode(_read_str(value, exact), validate=True)
 
 
-def _read_uuid(value: Any, exact: bool) -> UUID:
-    return UUID(_text(value, exact, r"\w{8}-"))
-
-
-def _read_date(value: Any, exact: bool) -> date:
-    parsed = dateparse.parse_date(_text(value, exact, r"\d{4}-\d\d-\d\d$"))
-    if parsed is None:
-        raise ValueError("the value is invalid")
-    return parsed
-
-
-def _read_time(value: Any, exact: bool) -> time:
-    return user_text.read_time(_text(value, exact, r"\d\d:\d\d"))
-
-
-def _read_datetime(value: Any, exact: bool) -> datetime:
-    return user_text.read_iso_datetime(_text(value, exact, r"\d{4}-\d\d-\d\d.\d\d:"))
-
-
 def _read_timedelta(value: Any, exact: bool) -> timedelta:
     if type(value) in (int, float) and not exact:
         return timedelta(seconds=value)
     return user_text.read_duration(_text(value, exact, "-?P"))
+
+
+def _from_text(expected: str, stored_form: str, parse: Callable[[str], Any]) -> Scalar:
+    """Return the parser for a class whose values are always text. `parse` may return None for invalid text."""
+
+    def read(value: Any, exact: bool) -> Any:
+        parsed = parse(_text(value, exact, stored_form))
+        _require(parsed is not None)
+        return parsed
+
+    return Scalar(expected, read)
 
 
 SCALARS: dict[type, Scalar] = {
@@ -126,10 +118,12 @@ SCALARS: dict[type, Scalar] = {
     float: Scalar("a number", _read_float),
     bytes: Scalar("bytes in Base64", _read_bytes),
     Decimal: Scalar('a decimal number such as "9.90"', _read_decimal),
-    UUID: Scalar("a UUID", _read_uuid),
-    date: Scalar('a date such as "2030-01-31"', _read_date),
-    time: Scalar('a time such as "08:30"', _read_time),
-    datetime: Scalar('a date and time such as "2030-01-31T08:30:00Z"', _read_datetime),
+    UUID: _from_text("a UUID", r"\w{8}-", UUID),
+    date: _from_text('a date such as "2030-01-31"', r"\d{4}-\d\d-\d\d$", dateparse.parse_date),
+    time: _from_text('a time such as "08:30"', r"\d\d:\d\d", user_text.read_time),
+    datetime: _from_text(
+        'a date and time such as "2030-01-31T08:30:00Z"', r"\d{4}-\d\d-\d\d.\d\d:", user_text.read_iso_datetime
+    ),
     timedelta: Scalar('a number of seconds or a duration such as "1h30m"', _read_timedelta),
 }
 TEXT_AS_BYTES = Scalar("a string", lambda value, exact: _read_str(value, exact).encode())
