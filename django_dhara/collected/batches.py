@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from django_dhara.collected.values import Value, comparable, join_values, split_list
-from django_dhara.encoding import objects, payload, stored_options
+from django_dhara.encoding import payload, stored_options
 from django_dhara.encoding.jsonb import compact
+from django_dhara.tasks.rows import add_objects
 
 
 class WaitingCall(NamedTuple):
@@ -55,17 +56,15 @@ class Batch:
         self.number += 1
         return True
 
-    def encode(self) -> tuple[payload.Encoded, str]:
+    def encode(self) -> tuple[payload.Encoded, str | None]:
         """Return the arguments and the metadata of the task."""
         call = json.loads(self.first.payload)
         call["kwargs"][self.argument], note = join_values(self.values)
         if note or "types" in call:
             call.setdefault("types", {"args": [], "kwargs": {}})["kwargs"][self.argument] = note
             call["ended"] = payload.TYPED_MARK
-        encoded, metadata = payload.read(compact(call)), self.first.metadata
-        if names := objects.list_objects(encoded):
-            metadata = stored_options.with_options(metadata, {stored_options.OBJECTS: names})
-        return encoded, metadata
+        encoded = payload.read(compact(call))
+        return encoded, add_objects(self.first.metadata, encoded)
 
 
 def form_batches(calls: Sequence[WaitingCall], max_bytes: int, *, is_whole_group: bool = True) -> list[Batch]:

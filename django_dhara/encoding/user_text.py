@@ -22,6 +22,7 @@ from django.utils.formats import get_format
 from django.utils.translation import gettext as _
 
 from django_dhara.encoding.jsonb import MAX_DEPTH
+from django_dhara.encoding.payload import is_too_deep
 
 #: The maximum length of the text for a date, a duration or a similar value. Longer text is not parsed.
 MAX_TEXT = 200
@@ -286,17 +287,10 @@ def read_json(text: str) -> Any:
     text = re.sub(r'"(?:[^"\\]|\\.)*+"?|True|False|None', lambda match: JSON_WORDS.get(match[0], match[0]), text)
     text = re.sub(r"\\(?:x(7f|ad|[89][0-9a-f])|.)", lambda match: rf"\u00{match[1]}" if match[1] else match[0], text)
     # Text that only starts like JSON is invalid, and not unclear.
-    _check_depth(json.loads(text, parse_constant=_reject_constant))
+    if is_too_deep(text, [json.loads(text, parse_constant=_reject_constant)]):
+        # Python's parser accepts more levels than the recursive code that handles the value afterward.
+        raise RecursionError(f"the JSON has more than {MAX_DEPTH} levels")
     return json.loads(text, parse_float=_read_float, object_pairs_hook=_read_object)
-
-
-def _check_depth(value: Any, depth: int = 1) -> None:
-    """Python's parser accepts more levels than the recursive code that handles the value afterward."""
-    if isinstance(value, list | dict):
-        if depth > MAX_DEPTH:
-            raise RecursionError(f"the JSON has more than {MAX_DEPTH} levels")
-        for item in value.values() if isinstance(value, dict) else value:
-            _check_depth(item, depth + 1)
 
 
 def _reject_constant(name: str) -> None:
