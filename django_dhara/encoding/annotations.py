@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import Parameter, unwrap
@@ -26,48 +27,39 @@ class UnresolvedAnnotation(TypeError):
     """Raised when an annotation cannot be evaluated, usually because a name is imported only for type checking."""
 
 
+@dataclass(eq=False, repr=False)
 class Annotation:
-    """The annotation of a parameter, a return value or a field. It is evaluated on first use.
+    """The annotation of a parameter, a return value or a field. It is evaluated on first use."""
 
-    Args:
-        label: how error messages refer to the annotated parameter or field.
-        source: the annotation as it is written, which may be a string.
-        namespace: the globals of the module that contains it.
-        type_arguments: for a field, the annotations that a type variable in it may stand for.
-        owner: for a field, the class that `Self` stands for.
-    """
-
-    def __init__(
-        self,
-        label: str,
-        source: object = Any,
-        namespace: dict[str, Any] | None = None,
-        type_arguments: tuple[object, ...] = (),
-        owner: type | None = None,
-    ) -> None:
-        self.label, self._source, self._namespace, self._type_arguments = label, source, namespace or {}, type_arguments
-        self.owner = owner
-        self._known: tuple[object, tuple[type, ...]] = (None, ())
+    #: How error messages refer to the annotated parameter or field.
+    label: str
+    #: The annotation as it is written, which may be a string, and the globals of the module that contains it.
+    source: object = Any
+    namespace: dict[str, Any] = field(default_factory=dict)
+    #: For a field: the annotations that a type variable in it may stand for, and the class that `Self` stands for.
+    type_arguments: tuple[object, ...] = ()
+    owner: type | None = None
+    _known: tuple[object, tuple[type, ...]] = field(default=(None, ()), init=False)
 
     @cached_property
     def value(self) -> Any:
         """The evaluated annotation. Raises UnresolvedAnnotation if it cannot be evaluated."""
-        return evaluate(self._source, self._namespace, self.label)
+        return evaluate(self.source, self.namespace, self.label)
 
     @cached_property
     def classes(self) -> tuple[type, ...]:
         """All classes in the annotation, at any depth, such as `Order` in `dict[str, list[Order | None]]`."""
-        parts = [*_iter_parts(self.value, self._namespace, self.label, [])]
+        parts = [*_iter_parts(self.value, self.namespace, self.label, [])]
         if any(isinstance(part, TypeVar) for part in parts):
-            for argument in self._type_arguments:
-                parts += _iter_parts(argument, self._namespace, self.label, [])
+            for argument in self.type_arguments:
+                parts += _iter_parts(argument, self.namespace, self.label, [])
         parts = [self.owner if part is Self else part for part in parts]
         return tuple(dict.fromkeys(part for part in parts if isinstance(part, type)))
 
     @property
     def known_classes(self) -> tuple[type, ...]:
         """Like `classes`, but without those that are not defined at run time. This never raises an error."""
-        progress = apps.models_ready, len(self._namespace)  # a module that is being imported still gains names
+        progress = apps.models_ready, len(self.namespace)  # a module that is being imported still gains names
         if self._known[0] != progress:
             self._known = progress, self._find_known_classes()
         return self._known[1]
@@ -77,10 +69,10 @@ class Annotation:
             return self.classes
         except UnresolvedAnnotation as error:
             name = error.__cause__.name if isinstance(error.__cause__, NameError) else None
-        if name is None or name in self._namespace:
+        if name is None or name in self.namespace:
             return ()
-        namespace = self._namespace | {name: _Undefined(name, (), {})}
-        return Annotation(self.label, self._source, namespace, self._type_arguments, self.owner).known_classes
+        namespace = self.namespace | {name: _Undefined(name, (), {})}
+        return Annotation(self.label, self.source, namespace, self.type_arguments, self.owner).known_classes
 
     @property
     def is_resolved(self) -> bool:
@@ -90,17 +82,17 @@ class Annotation:
     def members(self) -> list[Annotation]:
         """The members of a union, or else the annotation itself."""
         hints = get_args(self.value) if get_origin(self.value) in (Union, UnionType) else (self.value,)
-        return [Annotation(self.label, hint, self._namespace, self._type_arguments, self.owner) for hint in hints]
+        return [Annotation(self.label, hint, self.namespace, self.type_arguments, self.owner) for hint in hints]
 
     def expects_plain(self, choice: object, name: str) -> bool:
         """Return whether an unresolved annotation asks for the plain value of a choice, not for its class `name`."""
         has_base = any(isinstance(choice, cls) and {cls, Any, object} & {*self.known_classes} for cls in (str, int))
-        names = [*re.findall(r"\w+", str(self._source)), *(cls.__name__ for cls in self.known_classes)]
+        names = [*re.findall(r"\w+", str(self.source)), *(cls.__name__ for cls in self.known_classes)]
         return has_base and not self.is_resolved and name not in names
 
     def evaluate(self, source: object) -> Any:
         """Evaluate another annotation, such as the value of a type alias, in this annotation's namespace."""
-        return evaluate(source, self._namespace, self.label)
+        return evaluate(source, self.namespace, self.label)
 
     def of_field(self, cls: type, name: str) -> Annotation:
         """Return the annotation of a field of `cls`, which is one of this annotation's classes."""
@@ -124,8 +116,8 @@ def _field_annotation(cls: type, name: str, outer_classes: tuple[type, ...]) -> 
     """Return the annotation of a field. It is cached, so that all instances in a nested structure share one object."""
     owner = next((base for base in cls.__mro__ if name in get_annotations(base)), cls)
     source = get_annotations(owner).get(name, Any)
-    if field := getattr(cls, "__pydantic_fields__", {}).get(name):
-        source = field.annotation
+    if info := getattr(cls, "__pydantic_fields__", {}).get(name):
+        source = info.annotation
     bases = [base for ancestor in cls.__mro__ for base in vars(ancestor).get("__orig_bases__", ())]
     arguments = (*outer_classes, *(argument for base in bases for argument in get_args(base)))
     return Annotation(f"the field {cls.__qualname__}.{name}", source, _namespace_of(owner), arguments, cls)
