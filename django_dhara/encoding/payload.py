@@ -12,9 +12,7 @@ from unicodedata import category
 
 from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, expand_floats, fitting, normalised, scalar
 from django_dhara.encoding.notes import in_order
-from django_dhara.encoding.tracebacks import clean_text, message_of
 from django_dhara.errors import PayloadError, PayloadTypeError
-from django_dhara.states import STORED_AS_NULL
 
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
@@ -188,11 +186,6 @@ def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
     return encode_value(metadata, "metadata", max_bytes=max_bytes)
 
 
-def not_stored_warning(error: BaseException) -> str:
-    """Return the warning for a return value that could not be stored because of `error`."""
-    return plain(" ".join(clean_text(STORED_AS_NULL + message_of(error), max_bytes=1000).split()))
-
-
 def plain(text: object) -> str:
     """Escape control characters and line breaks, so that untrusted text cannot forge log lines."""
     line = str(text)
@@ -219,15 +212,10 @@ def check_text(value: object, name: str, *, max_length: int) -> str:
     if not 0 < len(text) <= max_length:
         raise PayloadError(f"{name} must be 1 to {max_length} characters long, not {len(text):,}")
     if not text.isprintable():
-        _check_characters(text, name)
+        for index, character in enumerate(text):
+            if description := {"Cc": "a control character", "Cs": "a lone surrogate"}.get(category(character)):
+                raise PayloadError(f"{name} has {description} ({character!a}) at index {index}")
     return text
-
-
-def _check_characters(text: str, name: str) -> None:
-    for index, character in enumerate(text):
-        if category(character) in ("Cc", "Cs"):
-            description = "a control character" if category(character) == "Cc" else "a lone surrogate"
-            raise PayloadError(f"{name} has {description} ({character!a}) at index {index}")
 
 
 def _refuse_constant(name: str) -> NoReturn:
