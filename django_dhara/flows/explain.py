@@ -58,10 +58,8 @@ def waits_for(database: str, id_: UUID) -> str | None:
     reasons += [oldest.describe() for oldest in oldest_tasks if oldest.id != id_]
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
         reasons.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
-    if task["run_at"] > task["now"]:
-        reasons.insert(
-            0, _("due in %(time)s") % {"time": format_duration((task["run_at"] - task["now"]).total_seconds())}
-        )
+    if (seconds := (task["run_at"] - task["now"]).total_seconds()) > 0:
+        reasons.insert(0, _("due in %(time)s") % {"time": format_duration(seconds)})
     return ", ".join(reasons) or _("waiting for its turn or a free worker")
 
 

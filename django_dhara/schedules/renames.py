@@ -86,9 +86,8 @@ def apply_renames(execute: Execute, backend: str) -> set[str]:
         The current names of the functions that had such a schedule.
     """
     aliases, renamed_functions = registry.aliases(backend), set()
-    for id_, former_name, alias in (
-        execute(_SCHEDULES_WITH_OLD_NAMES, {"backend": backend, "aliases": aliases}) if aliases else ()
-    ):
+    rows = execute(_SCHEDULES_WITH_OLD_NAMES, {"backend": backend, "aliases": aliases}) if aliases else ()
+    for id_, former_name, alias in rows:
         task = registry.known(alias)
         if task is None or task.module_path == alias:  # another function now has this name
             continue
