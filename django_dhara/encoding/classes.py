@@ -19,10 +19,7 @@ from django_dhara.errors import PayloadError
 
 
 def _find_kind(cls: type) -> str | None:
-    """Return the kind of class, such as "enum" or "model", or None if the class does not need an annotation.
-
-    The kind is the first item in the type note for an instance of the class.
-    """
+    """Return the first item of the type note for instances of the class, or None if it needs no annotation."""
     if issubclass(cls, Enum):
         return "enum"
     if issubclass(cls, Model):
@@ -120,10 +117,7 @@ def create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> A
 
 @lru_cache(maxsize=1000)
 def _is_created_from_fields(cls: Any) -> bool:
-    """Return whether a dataclass can be rebuilt by passing its fields to its constructor.
-
-    This is False for a pydantic dataclass, because its constructor would validate the values again.
-    """
+    """This is False for a pydantic dataclass, because its constructor would validate the values again."""
     try:
         signature(cls).bind(**{field.name: None for field in fields(cls) if field.init})
     except TypeError:

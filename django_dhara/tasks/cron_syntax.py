@@ -131,10 +131,7 @@ def _suggest_fixes(line: str) -> Iterator[str]:
 
 
 def _suggest_five_fields(parts: list[str]) -> Iterator[str]:
-    """Suggest how to shorten an expression that has more than five fields.
-
-    Other schedulers add a seconds field at the start, or a year or a command at the end.
-    """
+    """Other schedulers add a seconds field at the start, or a year or a command at the end."""
     if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
         yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
         return
@@ -180,10 +177,7 @@ def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
 
 
 def _every_minute_warning(parts: list[str], parsed: CronSim) -> str:
-    """Warn that an expression like `* 3 * * *` runs every minute.
-
-    A range of hours, as in `* 9-17 * * *`, gets no warning, because it is usually intentional.
-    """
+    """Warn about a line like `* 3 * * *`. A range of hours, as in `* 9-17 * * *`, is usually intentional."""
     if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
         return ""
     hourly_line = " ".join(["0", *parts[1:]])

@@ -421,7 +421,6 @@ def task(
 
 
 def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
-    """Return the task's schedules, after checking their arguments and that multiple schedules have distinct names."""
     from django_dhara.tasks.recurrence import to_recurrences  # a site without schedules does not need it
 
     try:

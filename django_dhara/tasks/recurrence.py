@@ -261,10 +261,7 @@ def _build_recurrence(
 
 
 def _check_jitter(recurrence: Recurrence) -> None:
-    """Reject a jitter value that could delay a run until the next run is due.
-
-    A run that was delayed for that long would be treated as missed.
-    """
+    """Reject a jitter that could delay a run until the next one is due, since it would then count as missed."""
     slots = pairwise(islice(recurrence.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
     shortest_gap = min((next_slot - slot for slot, next_slot in slots), default=MAX_INTERVAL)
     if recurrence.jitter >= shortest_gap:

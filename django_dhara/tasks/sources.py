@@ -76,11 +76,7 @@ def _walk(folder: Path, prefix: str, packages: set[str]) -> Iterator[tuple[str, 
 
 
 def _is_outside_project(package: str, filenames: set[str]) -> bool:
-    """Return whether a folder should be skipped because it is not part of the project's code.
-
-    This applies to apps that are not installed, other projects, virtual environments, and folders that are not
-    packages.
-    """
+    """Recognize apps that are not installed, other projects, virtual environments and plain folders."""
     if package == "django_dhara" or not filenames.isdisjoint({"apps.py", "manage.py", "pyvenv.cfg"}):
         return True
     if apps.get_containing_app_config(package):

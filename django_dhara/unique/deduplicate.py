@@ -54,10 +54,7 @@ def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
 
 
 def _choose_call(equal_calls: list[Row]) -> Row:
-    """Choose which of several equal calls supplies the task's arguments.
-
-    The last call with `replace=True` is used. If there is no such call, the first call is used.
-    """
+    """Choose which of several equal calls supplies the task's arguments."""
     return next((row for row in reversed(equal_calls) if row.replaces), equal_calls[0])
 
 
