@@ -60,14 +60,18 @@ def _describe_field(cls: type, name: str) -> str:
 
 def check_not_removed(cls: type, stored: Collection[str], names: Collection[str]) -> None:
     """Check that the class still has each stored field, or declares that it has dropped it."""
-    dropped = getattr(cls, DROPPED_FIELDS, ())
     for name in stored:
-        if name not in names and name not in ([dropped] if isinstance(dropped, str) else dropped):
+        if name not in names and name not in _dropped_fields(cls):
             raise PayloadError(
                 f"{cls.__qualname__} no longer has the field {name!r}. If you have renamed it, keep the old field "
                 f"until its tasks have run. If its value is not needed, add `{DROPPED_FIELDS}: ClassVar = [{name!r}]` "
                 "to the class."
             )
+
+
+def _dropped_fields(cls: type) -> Collection[str]:
+    names = getattr(cls, DROPPED_FIELDS, ())
+    return [names] if isinstance(names, str) else names
 
 
 def changed_fields(cls: type, record: Mapping[str, str]) -> list[str]:

@@ -90,7 +90,9 @@ def wake_at_commit(database: str, alias: str, queue: str) -> None:
 
 def dhara_backends() -> Iterator[DatabaseBackend]:
     """Return all DharaBackends in TASKS."""
-    yield from (backend for backend in task_backends.all() if isinstance(backend, DatabaseBackend))
+    for backend in task_backends.all():
+        if isinstance(backend, DatabaseBackend):
+            yield backend
 
 
 def get_dhara_backend(alias: str) -> DatabaseBackend:
