@@ -172,9 +172,13 @@ def check_upstreams_on_commit(
 
     An upstream that ends before the commit cannot see the new links, so it does not update them.
     """
+    transaction.on_commit(
+        lambda: _follow_up_ended_upstreams(database, owners, without_links, parts), using=database, robust=True
+    )
 
-    def check() -> None:
-        ended_ids = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
-        follow_up(database, ended_ids, without_links, parts)
 
-    transaction.on_commit(check, using=database, robust=True)
+def _follow_up_ended_upstreams(
+    database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]
+) -> None:
+    ended_ids = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
+    follow_up(database, ended_ids, without_links, parts)
