@@ -248,8 +248,8 @@ def test_two_replays_at_once_send_each_event_once(commits):
 def test_a_replay_continues_after_a_batch_that_another_replay_has_sent(commits, monkeypatch):
     """The replay waited for the lock, and then found nothing left in the batch."""
     publish(KEPT, order_id=1)
-    batches, real = [0], topics._replay_batch
-    monkeypatch.setattr(topics, "_replay_batch", lambda *given: batches.pop() if batches else real(*given))
+    passes, real = [[0]], topics._replay_pass
+    monkeypatch.setattr(topics, "_replay_pass", lambda *given: passes.pop() if passes else real(*given))
     assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 1
 
 
