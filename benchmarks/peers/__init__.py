@@ -56,8 +56,8 @@ PEERS: tuple[Contender, ...] = (
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
         "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
         "W19: 4 prefork processes or 10 threads, CONN_MAX_AGE=60, CELERY_DB_REUSE_MAX=1000, "
-        "unless the row says otherwise; W28: default settings; W29: default settings, 10 threads, "
-        "autoretry_for, retry_backoff with jitter, 20 attempts",
+        "unless the row says otherwise; W28: default settings, prefork; W29: default settings, "
+        "10 threads, autoretry_for, retry_backoff with jitter, 20 attempts",
         needs_redis=True,
         slow=0.2,
     ),

@@ -100,8 +100,7 @@ def _add_example(model: dict[str, Any]) -> None:
 def _complete_operation(method: str, operation: dict[str, Any]) -> None:
     """Add the parts that django-ninja omits: the required access, the media type of errors, headers, and 304."""
     details = operation.get("description", "").partition("\n")[2]  # the first line is the summary
-    scopes, permissions = (" and ".join(names) for scheme in operation["security"] for names in scheme.values())
-    operation["description"] = f"{details}\n\nNeeds the scope {scopes}, or a user's {permissions}.".strip()
+    operation["description"] = f"{details}\n\n{_describe_requirement(*operation['security'])}".strip()
     for parameter in operation["parameters"]:
         parameter["schema"] = _without_null(parameter["schema"])
     responses = operation["responses"]
@@ -118,6 +117,10 @@ def _complete_operation(method: str, operation: dict[str, Any]) -> None:
         for name in _STATUS_HEADERS.get(status, ()):
             response.setdefault("headers", {})[name] = _header_schema(name)
     operation["responses"] = dict(sorted(responses.items()))
+
+
+def _describe_requirement(token: dict[str, list[str]], session: dict[str, list[str]]) -> str:
+    return f"Needs the scope {' and '.join(token['token'])}, or a user's {' and '.join(session['session'])}."
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:

@@ -81,12 +81,16 @@ def _parse_pairs(pairs: str, keys: Mapping[str, str] | None) -> Iterator[tuple[s
         if not equals:
             raise ValueError(f"must be QUEUES:KEY=VALUE, {_EXAMPLE}")
         if option := (keys or SLOT_KEYS).get(key.replace("_", "-")):
-            try:
-                yield option, parse(option, value)
-            except ValueError as error:
-                raise ValueError(f"{key} {error}, not {value!r}") from None
+            yield option, _parse_value(key, option, value)
         elif keys:
             raise ValueError(f"unknown key {key!r}. Use {', '.join(keys)}")
+
+
+def _parse_value(key: str, option: str, value: str) -> Any:
+    try:
+        return parse(option, value)
+    except ValueError as error:
+        raise ValueError(f"{key} {error}, not {value!r}") from None
 
 
 @contextmanager

@@ -117,7 +117,10 @@ def create_pydantic(cls: Any, values: dict[str, Any], fields_set: set[str]) -> A
 
 @lru_cache(maxsize=1000)
 def _is_created_from_fields(cls: Any) -> bool:
-    """This is False for a pydantic dataclass, because its constructor would validate the values again."""
+    """Return whether a dataclass can be rebuilt by passing its fields to its constructor.
+
+    This is False for a pydantic dataclass, because its constructor would validate the values again.
+    """
     try:
         signature(cls).bind(**{field.name: None for field in fields(cls) if field.init})
     except TypeError:

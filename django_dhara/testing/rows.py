@@ -157,6 +157,7 @@ class DatabaseStore:
         erase_all(self._execute, self._backend.alias)
 
     def execute(self, run: Run) -> Outcome:
+        """Run a synchronous function to completion."""
         return execution.execute(run)
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:

@@ -130,8 +130,8 @@ def merge_new_times(execute: sql.Execute, rows: Sequence[Row]) -> None:
     """After a bulk insert, give each new unique task the times that suit all the calls that were merged into it."""
     for equal_calls in group_by_unique_key(rows).values():
         row = _choose_call(equal_calls)
-        times = {(call.expires, call.task.run_after, call.delay_seconds) for call in equal_calls}
-        if row.enqueued_at and len(times) > 1:
+        times = ((call.expires, call.task.run_after, call.delay_seconds) for call in equal_calls)
+        if row.enqueued_at and len(set(times)) > 1:
             calls, own = [*map(new_task, equal_calls)], new_task(row)
             if row.replaces:
                 calls = [call._replace(run_at=own.run_at, delay=own.delay) for call in calls]

@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.conf import Options
@@ -75,6 +75,15 @@ class IllegalTransition(RuntimeError):
     """A bug in the worker. It exits, and hands back or interrupts its runs."""
 
 
+class RunOrigin(NamedTuple):
+    """The values that all runs of a worker share."""
+
+    worker: UUID
+    backend: type
+    alias: str
+    options: Options
+
+
 class ClaimedRuns:
     """The runs of one worker.
 
@@ -94,8 +103,7 @@ class ClaimedRuns:
         fail: Callable[[str], None],
         starter: ChildStarter | None = None,
     ) -> None:
-        #: The worker's id, the backend's class and alias, and the options, which all its runs share.
-        self.origin = worker, type(backend), backend.alias, options
+        self.origin = RunOrigin(worker, type(backend), backend.alias, options)
         self._run_arguments, self._options, self._waker = (*self.origin, reporter), options, waker
         self._phases: dict[Run, Phase] = {}
         #: How many runs have ever entered the table.
@@ -112,6 +120,7 @@ class ClaimedRuns:
         self._unknown = UnknownFunctions()
         #: How many runs may have a slot while the worker is at a connection limit; see `Prober`.
         self.limit: int | None = None
+        # A run has a slot, is prefetched, or has an outcome that is not written yet.
         max_held_runs = options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
         self._lease_backup = LeaseBackup(options, waker, max_held_runs)
         self.dispatcher = Dispatcher(options, self._on_ended, waker.wake, fail, starter)

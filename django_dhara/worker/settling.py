@@ -77,7 +77,7 @@ class Settler:
     ) -> None:
         self._runs, self._reports, self._recorder = runs, reports, recorder
         self._settle_thread, self._releaser = settle_thread, releaser
-        self._worker, _, _, options = runs.origin
+        self._worker, options = runs.origin.worker, runs.origin.options
         self._max_interrupted = options.max_interrupted
         self.failures = LastingFailures(options.report_after_failures, recorder, runs.run_on_signal_thread)
         self.breakers = BreakerTracker(runs, recorder, releaser.rescued)

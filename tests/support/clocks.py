@@ -1,9 +1,12 @@
 """Processes whose clocks are wrong."""
 
+import atexit
 import mmap
 import shutil
 import subprocess
 import sys
+import tempfile
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,7 +16,8 @@ needs_faketime = pytest.mark.skipif(LIBRARY is None, reason="needs libfaketime (
 #: If the times of files were faked too, Python would compile every module again, and spoil the cache for all others.
 FAKED = {"LD_PRELOAD": str(LIBRARY), "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
 needs_compiler = pytest.mark.skipif(
-    sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler (apt-get install gcc)"
+    sys.platform != "linux" or not shutil.which("cc"),
+    reason="needs Linux and a C compiler (apt-get install gcc libc6-dev)",
 )
 
 
@@ -21,15 +25,24 @@ class ServerClock:
     """The clock of a PostgreSQL server that starts with `environment`. The server must be able to enter `folder`."""
 
     def __init__(self, folder):
-        library, self._file = folder / "server_clock.so", folder / "server_clock"
-        source = Path(__file__).with_name("server_clock.c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        self._file = folder / "server_clock"
         self._file.write_bytes(bytes(8))
-        for path in (library, self._file):
-            path.chmod(0o644)  # the server may run as another OS user
-        self.environment = {"LD_PRELOAD": str(library), "SERVER_CLOCK": str(self._file)}
+        self._file.chmod(0o644)  # the server may run as another OS user
+        self.environment = {"LD_PRELOAD": str(_build_library()), "SERVER_CLOCK": str(self._file)}
 
     def set_offset(self, seconds):
         """Put the server's clock this many seconds ahead of ours."""
         with self._file.open("r+b") as file, mmap.mmap(file.fileno(), 8) as mapped, memoryview(mapped) as view:
             view.cast("q")[0] = seconds
+
+
+@cache
+def _build_library():
+    """The library cannot be in a server's folder, because /dev/shm may forbid running code."""
+    folder = Path(tempfile.mkdtemp(prefix="dhara-clock-"))
+    atexit.register(shutil.rmtree, folder)
+    library = folder / "server_clock.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("server_clock.c")], check=True)
+    for path in (folder, library):
+        path.chmod(0o755)
+    return library

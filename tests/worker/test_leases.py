@@ -11,7 +11,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.states import State
 from django_dhara.worker.lease import lease_backup_process, leases
-from django_dhara.worker.runs import ClaimedRuns
+from django_dhara.worker.runs import ClaimedRuns, RunOrigin
 from tests.support.rows import WORKER, a_task
 
 
@@ -22,7 +22,10 @@ def a_run_at_risk(**columns):
 def leases_of(*runs, on_lost=pytest.fail, **options):
     options = replace(task_backends["default"].settings, **options)
     table = Mock(
-        origin=(WORKER, None, "default", options), runs=runs, endings={}, renewed=partial(ClaimedRuns.renewed, None)
+        origin=RunOrigin(WORKER, None, "default", options),
+        runs=runs,
+        endings={},
+        renewed=partial(ClaimedRuns.renewed, None),
     )
     return leases.Leases(table, on_lost=on_lost, register=Mock())
 

@@ -26,7 +26,10 @@ if harness.WORKLOAD == "W28":
     import heavy_site
 
 #: Whether even the pool and its size are left to Celery.
-HAS_DEFAULT_POOL = sys.argv[1] == "--defaults" and bool(sys.argv.pop(1))
+HAS_DEFAULT_POOL = sys.argv[1] == "--defaults"
+if HAS_DEFAULT_POOL:
+    del sys.argv[1]
+#: W19 combines Django's default connections with Celery's defaults.
 IS_TUNED = not (HAS_DEFAULT_POOL or harness.WORKLOAD in {"W28", "W29"} or os.environ.get("BENCH_CONN_MAX_AGE") == "0")
 
 app = celery.Celery("benchmark", broker=os.environ["BENCH_REDIS"])

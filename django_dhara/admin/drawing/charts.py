@@ -71,7 +71,8 @@ def draw_bars(values: Sequence[Bar], top: float) -> SafeString:
     scale, parts = HEIGHT / top, []
     for index, bar in enumerate(values):
         # Apply a minimum height, so that even a few failures are visible.
-        lower, upper = bar.lower * scale, max(bar.upper * scale, 2.5) if bar.upper else 0.0
+        upper = max(bar.upper * scale, 2.5) if bar.upper else 0.0
+        lower = bar.lower * scale
         x, kind = index * INTERVAL_WIDTH + 1, " dhara-open" if bar.is_open else ""
         for name, y, height in (("done", HEIGHT - lower, lower), ("failed", HEIGHT - lower - upper, upper)):
             if height:

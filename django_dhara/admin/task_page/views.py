@@ -38,7 +38,7 @@ class ShowStack(ActionOnTask):
 
 
 class TaskPageAdmin(ReadOnlyAdmin):
-    """Provides the download, refresh and stack views for a task's detail page."""
+    """Provides the download, refresh, log and stack views for a task's detail page."""
 
     def live_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
         """Return the context for the sections that refresh automatically: the status and the stack."""

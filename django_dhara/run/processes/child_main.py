@@ -220,7 +220,11 @@ class Child(ChildReporter):
         signal.signal(signal.SIGTERM, self._on_stop)
 
     def _restore_process_state(self) -> None:
-        """Only a child can do this. On threads, it would affect the functions that are running at the same time."""
+        """Restore the locale and the working directory if the run has changed them.
+
+        This is only possible in a child process. On threads, it would affect other functions that are running at the
+        same time.
+        """
         if _process_state() != self._process_state:
             locale_name, directory = self._process_state
             with suppress(locale.Error, OSError):

@@ -43,7 +43,6 @@ class Summary:
         self, worker: str, recorder: Recorder, count: Callable[[], tuple[int, int]], runs: ClaimedRuns
     ) -> None:
         self._worker, self._recorder, self._count, self._runs = worker, recorder, count, runs
-        _, self._backend, _, _ = runs.origin
         #: When to write next, by the monotonic clock.
         self.due_at = monotonic() + STATS_SECONDS
         self._summary_at = monotonic() + SUMMARY_SECONDS
@@ -65,5 +64,5 @@ class Summary:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled_count, failed=failed_count)
         self._runs.dispatcher.signal_thread.submit_record(partial(self._runs.floods.report_counts, is_final=is_final))
         self._runs.run_on_signal_thread(
-            *announcements.summary_signals(self._backend, self._worker, settled_count, failed_count)
+            *announcements.summary_signals(self._runs.origin.backend, self._worker, settled_count, failed_count)
         )

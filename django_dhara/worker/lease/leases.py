@@ -36,7 +36,7 @@ class Leases:
         self, runs: ClaimedRuns, *, on_lost: Callable[[Run], None], register: Callable[[Execute], None]
     ) -> None:
         self._runs, self._on_lost, self._register = runs, on_lost, register
-        self._worker, _, _, self._options = runs.origin
+        self._worker, self._options = runs.origin.worker, runs.origin.options
         self._batch_size = BatchSize(MAX_RENEWAL_BATCH)
         #: When to check again, by the monotonic clock.
         self.due_at = 0.0
