@@ -16,14 +16,14 @@ def add(database, name, *args, **columns):
 
 
 def run_in_order(database, way, *calls):
-    """Run the calls one right after another, and return their rows."""
-    prefix = "a" if way == "async" else ""
-    with database.connection.transaction():
-        tasks = [
-            add(database, prefix + name, action, priority=-position, max_attempts=1)
-            for position, (name, action) in enumerate(calls)
-        ]
-    until(lambda: set(database.states(*tasks)) <= {"COMPLETED", "DEAD"})
+    """Run each call after the previous one has ended, and return their rows.
+
+    Priorities would only order the claims, and tasks that are claimed together may start in any order.
+    """
+    prefix, tasks = "a" if way == "async" else "", []
+    for name, action in calls:
+        tasks.append(add(database, prefix + name, action, max_attempts=1))
+        until(lambda: set(database.states(*tasks)) <= {"COMPLETED", "DEAD"})
     return [database.task(task) for task in tasks]
 
 
@@ -44,7 +44,8 @@ def test_the_next_run_gets_the_same_connection_in_its_original_state(crew, datab
     first_run, first, second, iterating, failed, last = run_in_order(database, way, *calls)
     assert first["result"] == second["result"] == iterating["result"]
     failed_pid = int(database.value("SELECT message FROM dhara_attempt WHERE task_id = %s", failed["id"]))
-    assert iterating["result"][0] != failed_pid != last["result"][0], "an unfinished iterator was ignored"
+    assert iterating["result"][0] != failed_pid, "an unfinished iterator was ignored"
+    assert failed_pid != last["result"][0], "the iterator in a traceback was ignored"
 
     changed, after = run_in_order(database, way, ("look", "change"), ("look_again", ""))
     assert changed["result"] == after["result"]
@@ -53,7 +54,7 @@ def test_the_next_run_gets_the_same_connection_in_its_original_state(crew, datab
 
 @pytest.mark.parametrize("way", WAYS)
 def test_each_run_connects_if_reuse_is_off(crew, database, way):
-    crew.start(*WAYS[way], DHARA_REUSE_CONNECTIONS="off")
+    crew.start(*WAYS[way], DHARA_REUSE_CONNECTIONS="off", DHARA_TEST_KEEP_SPARES=1)
     assert len({task["result"][0] for task in run_in_order(database, way, *[("look", "")] * 4)}) == 4
 
 
