@@ -63,15 +63,19 @@ PLACES = pytest.mark.parametrize(
 )
 
 
-def work(crew, *flags, rate):
-    def is_done():
-        return not crew.database.value("SELECT count(*) FROM dhara_task WHERE finished_at IS NULL")
+def wait_for_tasks(database):
+    """The time limit applies to each advance, because a thousand traced runs can take minutes on a busy machine."""
+    statement = "SELECT count(*) FROM dhara_task WHERE finished_at IS NULL"
+    while left := database.value(statement):
+        until(lambda: database.value(statement) < left, pause=0.05)
 
+
+def work(crew, *flags, rate):
     with imitate_sentry() as (dsn, received):
         worker = crew.start(*flags, DHARA_TEST_SPANS_DSN=dsn, DHARA_TEST_SAMPLE_RATE=rate)
-        until(is_done)
+        wait_for_tasks(crew.database)
         flush.enqueue()  # an exiting worker does not wait long for Sentry
-        until(is_done)
+        wait_for_tasks(crew.database)
         assert worker.stop() == 0
     return received
 
