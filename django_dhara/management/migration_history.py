@@ -19,10 +19,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import Q, Subquery
 from django.db.models.functions import Now
 
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.stored_options import RESULT_TYPE
 from django_dhara.management import migration_digest
-from django_dhara.models import AppliedMigration, CollectedCall, Task
+from django_dhara.models import AppliedMigration, CollectedCall, Link, Step, Task
 
 #: Dhara's own migrations that were rewritten after their release without changing their effect on the database. This
 #: maps the digest of each current file to the digest of the released file. The released digest is used for storing and
@@ -109,13 +112,27 @@ def refuse_to_leave_tasks_to_version_1(backwards: Collection[migrations.Migratio
     names = {migration.name for migration in ours}
     if "0032_collected_calls" in names and CollectedCall.objects.using(database).exists():
         raise CommandError("Collected values would be lost. Nothing was changed. Let a worker turn them into tasks.")
-    tasks = Task.objects.using(database).filter(table_format__isnull=False).exclude(state="COMPLETED")
-    if "0030_refuse_old_workers" in names and (count := tasks.count()):
+    if "0030_refuse_old_workers" not in names:
+        return
+    tasks = Task.objects.using(database).filter(_depends_on_version_2()).exclude(state="COMPLETED")
+    if count := tasks.count():
         ids = ", ".join(map(str, tasks.order_by("id").values_list("id", flat=True)[:20]))
         raise CommandError(
-            f"Dhara 2 has enqueued {count} task(s) that are not COMPLETED, which workers of Dhara 1 must not run. "
-            f"Nothing was changed. Let such tasks complete, or cancel and delete them. The oldest are: {ids}"
+            f"{count} task(s) that are not COMPLETED have arguments, steps or inputs that Dhara 2 has stored, so "
+            "workers of Dhara 1 must not run them. Nothing was changed. Let such tasks complete, or cancel and delete "
+            f"them. The oldest are: {ids}"
         )
+
+
+def _depends_on_version_2() -> Q:
+    """Match the tasks that this version has enqueued, or that read a value with one of its type notes."""
+    upgrade = MigrationRecorder.Migration.objects.filter(app="dhara", name="0030_refuse_old_workers")
+    upgraded_at = Subquery(upgrade.values("applied")[:1])
+    steps = Step.objects.filter(types__isnull=False, ended_at__gte=upgraded_at)
+    has_note = Q((f"metadata__{OPTIONS_KEY}__has_key", RESULT_TYPE))
+    results = Task.objects.filter(has_note, finished_at__gte=upgraded_at)
+    inputs = Link.objects.filter(argument__isnull=False, upstream_id__in=results)
+    return Q(table_format__isnull=False) | Q(id__in=steps.values("task_id")) | Q(id__in=inputs.values("owner_id"))
 
 
 class History:

@@ -67,6 +67,7 @@ def test_the_settle_thread_is_used_only_under_load(crew, database, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # a worker that gets little CPU time never has enough outcomes for its settle thread
 def test_no_outcome_is_lost_when_the_settle_session_is_repeatedly_terminated(crew, database):
     worker = crew.start()
     ended = 0

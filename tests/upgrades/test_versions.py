@@ -138,6 +138,40 @@ def test_going_back_waits_for_the_tasks_of_this_version(both, crews, database, m
     assert ends(database, old["COMPLETED"]) == {("COMPLETED", "old")}
 
 
+ENQUEUE_READER = """
+from decimal import Decimal
+from tests.app import typed, upgraded
+from tests.app.models import Parcel
+print({}.id)
+"""
+READERS = {
+    "step": "upgraded.keeps_types.enqueue(Parcel.objects.create(), typed.Color.BLUE)",
+    "input": "typed.echo.using(queue_name='idle').enqueue(typed.echo.enqueue(Decimal('9.90')))",
+}
+HAS_STORED_A_NOTE = """
+    SELECT 1 FROM dhara_task WHERE metadata::text ~ 'result_type'
+    OR (state = 'PENDING' AND id IN (SELECT task_id FROM dhara_step WHERE types IS NOT NULL))
+"""
+
+
+@pytest.mark.parametrize("reader", READERS)
+@pytest.mark.parametrize(("writer", "exit_code"), [("previous", 0), ("present", 1)])
+def test_going_back_waits_for_old_tasks_that_read_values_of_this_version(
+    both, crews, database, make_tables, reader, writer, exit_code
+):
+    make_tables("previous")
+    shell = crews["previous"].run("shell", "-v0", "-c", ENQUEUE_READER.format(READERS[reader]))
+    assert shell.ends() == 0, shell.log
+    if writer == "present":
+        both[1].migrate()
+    worker = crews[writer].start("--queues", "default")
+    until(lambda: database.rows(HAS_STORED_A_NOTE))
+    assert worker.stop() == 0
+    both[1].migrate()
+    back = crews["present"].run("migrate", "dhara", "0029")
+    assert (back.ends(), f"The oldest are: {shell.log.strip()}" in back.log) == (exit_code, bool(exit_code)), back.log
+
+
 ENQUEUE_TYPED = """
 from decimal import Decimal
 from django_dhara import cancel
