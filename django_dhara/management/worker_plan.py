@@ -45,7 +45,8 @@ class PlannedWorker:
     @property
     def label(self) -> str:
         """A text for names and logs, such as "default" or "default/mail+sms"."""
-        return f"{self.backend}/{'+'.join(self.queues)}" if self.queues else self.backend
+        queues = "+".join(queue.replace("+", "%2B") for queue in self.queues)  # labels must differ
+        return f"{self.backend}/{queues}" if queues else self.backend
 
     @property
     def file_suffix(self) -> str:

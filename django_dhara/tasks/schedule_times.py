@@ -229,4 +229,8 @@ def _syntax_error(line: str) -> str:
     try:
         return "" if next(CronSim(line, NEVER.replace(year=2000)), None) else "it matches no date"
     except CronSimError as error:
+        minute, hour, day, month, weekday = line.split()
+        # cronsim also calls the day bad if the month is too short for it.
+        if "day-of-month" in str(error) and month != "*" and not _syntax_error(f"{minute} {hour} {day} * {weekday}"):
+            return "it matches no date"
         return str(error)[:1].lower() + str(error)[1:]

@@ -326,7 +326,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
         ({"name": ""}, "name", "required"),
         ({"function": "os.system"}, "function", "not one of the available"),
         ({"cron": "0 25 * * *"}, "cron", "is not a cron line"),
-        ({"cron": "0 0 30 2 *"}, "cron", "bad day-of-month"),
+        ({"cron": "0 0 30 2 *"}, "cron", "matches no date"),
         ({"cron": ""}, "cron", "either a cron expression or an interval"),
         ({"interval_0": "5"}, "cron", "either a cron expression or an interval"),
         ({"cron": "", "interval_0": "0.1", "interval_1": "seconds"}, "interval", "between one second and"),

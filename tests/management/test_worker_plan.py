@@ -44,6 +44,13 @@ def test_a_group_overrides_the_shared_flags_and_threads_turn_processes_off():
     }
 
 
+def test_a_queue_with_a_plus_and_a_group_of_its_parts_have_different_labels():
+    assert values("--queues=a+b,a,b --capacity=a+b:threads=1 --capacity=a,b:threads=2", "queues") == {
+        "default/a%2Bb": (("a+b",),),
+        "default/a+b": (("a", "b"),),
+    }
+
+
 def test_flags_replace_the_variable_and_narrow_the_other_queues(monkeypatch):
     monkeypatch.setenv("DHARA_CAPACITY", "a:threads=1")
     assert values("--exclude-queues=b", "exclude_queues") == {"default": (("b", "a"),), "default/a": ((),)}

@@ -62,7 +62,8 @@ def test_accepts_the_usual_spellings_of_a_cron_line(line, slot):
         *((line, "minute (0-59)") for line in ("*/0 * * * *", "60 * * * *", "H * * * *", "-5 * * * *")),
         *((line, "month (1-12 or JAN-DEC)") for line in ("0 3 1 MÄR *", "0 3 1 Mai *", "0 3 1 0 *")),
         *((line, "week (0-7 or SUN-SAT)") for line in ("0 3 * * MI", "0 3 * * 8", "0 3 * * 1#6")),
-        *((line, "day of month (1-31)") for line in ("0 3 30 2 *", "0 3 32 * *", "0 3 */31 * MON#2")),
+        *((line, "bad day-of-month") for line in ("0 3 32 * *", "0 3 32 2 *")),
+        *((line, "matches no date") for line in ("0 3 30 2 *", "0 3 31 APR,JUN *", "0 3 */31 * MON#2")),
         *((line, "@daily") for line in ("@reboot", "@every 5m", "@")),
         *(
             (line, "an expression such as '0 3 * * *'")

@@ -77,7 +77,7 @@ _GENERAL_DIFFERENCES = (
     "Time limits apply on threads too, whereas Celery's pools `threads` and `solo` ignore them.",
     "A run that has no time limit in Celery is stopped after {timeout:g} s (TIMEOUT_SECONDS).",
     (
-        "A stopping worker waits only for its --drain-timeout, and then ends its tasks without running `finally`. "
+        "A stopping worker waits only for its --drain-timeout, and then gives its tasks 3 s for `finally` blocks. "
         "A task with acks_late runs again from the start, even if `expires` has passed since its first run began. "
         "Any other task is DEAD."
     ),
