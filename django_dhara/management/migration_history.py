@@ -19,9 +19,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import Q, Subquery
+from django.db.models import Q
 from django.db.models.functions import Now
 
+from django_dhara.encoding.notes import CONTAINERS
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.encoding.stored_options import RESULT_TYPE
 from django_dhara.management import migration_digest
@@ -125,14 +126,16 @@ def refuse_to_leave_tasks_to_version_1(backwards: Collection[migrations.Migratio
 
 
 def _depends_on_version_2() -> Q:
-    """Match the tasks that this version has enqueued, or that read a value with one of its type notes."""
-    upgrade = MigrationRecorder.Migration.objects.filter(app="dhara", name="0030_refuse_old_workers")
-    upgraded_at = Subquery(upgrade.values("applied")[:1])
-    steps = Step.objects.filter(types__isnull=False, ended_at__gte=upgraded_at)
-    has_note = Q((f"metadata__{OPTIONS_KEY}__has_key", RESULT_TYPE))
-    results = Task.objects.filter(has_note, finished_at__gte=upgraded_at)
-    inputs = Link.objects.filter(argument__isnull=False, upstream_id__in=results)
-    return Q(table_format__isnull=False) | Q(id__in=steps.values("task_id")) | Q(id__in=inputs.values("owner_id"))
+    """Match the tasks that this version has enqueued, or that read a value with a type note that 1.2 does not know."""
+    kinds = "|".join(("classes", "schema", "fold", "tzname", "validate", *CONTAINERS))
+    new_note = rf'\["({kinds})",|"-0\.0"|, ?\[\d+,'  # the last form is the order of a dict's keys
+    results = Task.objects.filter(Q((f"metadata__{OPTIONS_KEY}__{RESULT_TYPE}__regex", new_note)))
+    return (
+        Q(table_format__isnull=False)
+        | Q(payload__types__regex=new_note)
+        | Q(id__in=Step.objects.filter(types__regex=new_note).values("task_id"))
+        | Q(id__in=Link.objects.filter(argument__isnull=False, upstream_id__in=results).values("owner_id"))
+    )
 
 
 class History:

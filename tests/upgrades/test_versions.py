@@ -139,14 +139,13 @@ def test_going_back_waits_for_the_tasks_of_this_version(both, crews, database, m
 
 
 ENQUEUE_READER = """
-from decimal import Decimal
 from tests.app import typed, upgraded
 from tests.app.models import Parcel
 print({}.id)
 """
 READERS = {
     "step": "upgraded.keeps_types.enqueue(Parcel.objects.create(), typed.Color.BLUE)",
-    "input": "typed.echo.using(queue_name='idle').enqueue(typed.echo.enqueue(Decimal('9.90')))",
+    "input": "typed.echo.using(queue_name='idle').enqueue(typed.echo.enqueue(typed.Color.RED))",
 }
 HAS_STORED_A_NOTE = """
     SELECT 1 FROM dhara_task WHERE metadata::text ~ 'result_type'
@@ -170,6 +169,47 @@ def test_going_back_waits_for_old_tasks_that_read_values_of_this_version(
     both[1].migrate()
     back = crews["present"].run("migrate", "dhara", "0029")
     assert (back.ends(), f"The oldest are: {shell.log.strip()}" in back.log) == (exit_code, bool(exit_code)), back.log
+
+
+ENQUEUE_VALUES = """
+from collections import Counter, OrderedDict, deque
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import uuid4
+from django.http import QueryDict
+from tests.app import typed, upgraded
+from tests.app.models import Parcel
+when = datetime(2030, 1, 1, tzinfo=UTC)
+known = [uuid4(), when, (1, 2), b"a", float("nan"), {"a": Decimal(1), "b[1,": 2}, {1: 2}, Parcel.objects.create()]
+new = [
+    {"b": 1, "a": 2}, [{"bb": when, "a": 2}], -0.0, typed.Color.RED, typed.Line(Decimal(1)), when.replace(fold=1),
+    when.astimezone(timezone(timedelta(hours=1), "one")), Counter("a"), OrderedDict(a=1), deque([1]), QueryDict("a=1"),
+    bytearray(b"a"),
+]
+for value in known:
+    typed.echo.enqueue(value)
+print(*(typed.echo.enqueue(value).id for value in new), sep=", ")
+upgraded.sleeps.enqueue()
+"""
+
+
+def test_going_back_waits_only_for_values_that_the_previous_version_cannot_read(crews, database, make_tables):
+    make_tables("present")
+    shell = crews["present"].run("shell", "-v0", "-c", ENQUEUE_VALUES)
+    assert shell.ends() == 0, shell.log
+    new = shell.log.strip()
+    database.rows("UPDATE dhara_task SET queue = 'steps' WHERE function ~ 'sleeps' RETURNING 1")
+    worker = crews["present"].start("--queues", "steps")
+    until(lambda: database.rows("SELECT 1 FROM dhara_step WHERE kind = 'SLEEP'"))
+    assert worker.stop() == 0
+    database.rows("UPDATE dhara_step SET state = 'DONE', ended_at = now() RETURNING 1")
+    database.rows("UPDATE dhara_task SET table_format = NULL, run_at = now() RETURNING 1")  # as in old, corrected tasks
+    refused = crews["present"].run("migrate", "dhara", "0029")
+    assert (refused.ends(), refused.log.partition("The oldest are: ")[2].strip()) == (1, new)
+    database.rows("DELETE FROM dhara_task WHERE id::text = ANY(%s) RETURNING 1", new.split(", "))
+    assert crews["present"].run("migrate", "dhara", "0029").ends() == 0
+    crews["previous"].start()
+    until(lambda: database.states() == {"COMPLETED"})
 
 
 ENQUEUE_TYPED = """
