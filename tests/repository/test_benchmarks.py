@@ -473,8 +473,9 @@ def test_all_recorded_workloads_ran_on_one_machine_and_on_the_version_that_the_m
     page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
     runs = results.load()
     assert len({run["machine"]["cpu"] for run in runs.values()}) == 1
-    [version] = {runs[name]["versions"]["django_dhara"].split()[0] for name in runs.keys() - COLLECTED}
+    [version] = {runs[name]["versions"]["django_dhara"].split()[0] for name in runs.keys() - COLLECTED - {"W25"}}
     assert f"from version {version} " in page
+    assert f"version {runs['W25']['versions']['django_dhara'].split()[0]}, the [soak test]" in page
 
 
 def test_the_workloads_that_the_manual_quotes_together_ran_on_one_commit():
