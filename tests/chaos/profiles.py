@@ -74,6 +74,7 @@ class Profile:
         workers: the flags of each worker.
         extra_workers: the flags of further workers, which only runs of a minute or more start.
         worker_env: additional environment variables for each worker, including the extra ones.
+        worker_clocks: the offset in seconds and the speed of each worker's wall clock.
         floors: the expected hits per minute of each fault.
         actions: operator actions per second. 0 means no operator.
         proxied: the roles that reach the server through the proxy.
@@ -102,6 +103,7 @@ class Profile:
     extra_workers: tuple = ()
     floors: dict = field(default_factory=dict)
     worker_env: tuple = ()
+    worker_clocks: tuple = ()
     enqueuers: int = 2
     actions: float = 0.0
     proxied: tuple = ()
@@ -143,7 +145,6 @@ ALL_MODES = {
     "replay": 8,
 }
 
-FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 ROLES = ("worker", "enqueuer", "operator")
 #: The queue for bursts of short tasks in the mixed profile.
 BURSTS = "bursts"
@@ -314,11 +315,8 @@ PROFILES = {
             Load({"plain": 40, "ahead": 60}, {**MIXED, "flaky": 20}),
             (Lane({**_KILLS, "freeze": 3}, 3.0), Lane({"end some sessions": 1}, 5.0)),
             floors={"F10": 3, "F1": 1},
-            worker_env=tuple(
-                {"LD_PRELOAD": FAKETIME, "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
-                for clock in ("+600s", "-600s", "+0 x2")
-            ),
-            requires=("faketime",),
+            worker_clocks=((600, 1), (-600, 1), (0, 2)),
+            requires=("cc",),
         ),
         Profile(
             "FS",

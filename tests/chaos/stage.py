@@ -23,6 +23,7 @@ from tests.chaos.monitor import Monitor
 from tests.chaos.pooler import Pooler
 from tests.chaos.server import DATABASE, ROLE, ChaosServer
 from tests.chaos.standby import Pair
+from tests.support.clocks import wrong_clock
 from tests.support.polling import until
 from tests.support.processes import Process, Proxy
 
@@ -138,6 +139,8 @@ class Stage:
         extra_workers = self.profile.extra_workers if self.has_extra_workers else ()
         for number, flags in enumerate(self.profile.workers + extra_workers):
             env = self.profile.worker_env[number] if self.profile.worker_env else {}
+            if self.profile.worker_clocks:
+                env = env | wrong_clock(*self.profile.worker_clocks[number])
             words = ("manage.py", "dhara_worker", "--concurrency", "4", "--drain-timeout", "3", *flags)
             self._add("worker", number, *words, **env)
 

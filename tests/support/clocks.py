@@ -28,7 +28,7 @@ class ServerClock:
         self._file = folder / "server_clock"
         self._file.write_bytes(bytes(8))
         self._file.chmod(0o644)  # the server may run as another OS user
-        self.environment = {"LD_PRELOAD": str(_build_library()), "SERVER_CLOCK": str(self._file)}
+        self.environment = {"LD_PRELOAD": str(_build_library("server_clock")), "SERVER_CLOCK": str(self._file)}
 
     def set_offset(self, seconds):
         """Put the server's clock this many seconds ahead of ours."""
@@ -36,13 +36,18 @@ class ServerClock:
             view.cast("q")[0] = seconds
 
 
+def wrong_clock(offset, speed):
+    """The environment of a Python process whose wall clock is `offset` seconds ahead, and runs at this speed."""
+    return {"LD_PRELOAD": str(_build_library("worker_clock")), "CLOCK_OFFSET": str(offset), "CLOCK_SPEED": str(speed)}
+
+
 @cache
-def _build_library():
+def _build_library(name):
     """The library cannot be in a server's folder, because /dev/shm may forbid running code."""
     folder = Path(tempfile.mkdtemp(prefix="dhara-clock-"))
     atexit.register(shutil.rmtree, folder)
-    library = folder / "server_clock.so"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("server_clock.c")], check=True)
+    library = folder / f"{name}.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name(f"{name}.c")], check=True)
     for path in (folder, library):
         path.chmod(0o755)
     return library

@@ -1,13 +1,9 @@
 """Records a worker's events in the history: starts and ends of functions, results of settles, and lost leases."""
 
 import os
-import sys
-import time
 from contextlib import contextmanager
 from functools import wraps
-from threading import Event
 from time import monotonic
-from unittest import mock
 
 from django.utils import translation
 
@@ -16,7 +12,6 @@ from django_dhara.maintenance import surveyor
 from django_dhara.signals import lease_lost
 from django_dhara.stats import survey
 from django_dhara.worker.claim import safe_claim
-from django_dhara.worker.lease.lease_backup import LeaseBackup
 from django_dhara.worker.runs import ClaimedRuns
 from django_dhara.worker.settle.settle_thread import SettleThread
 from tests.chaos.history import Ledger
@@ -43,10 +38,6 @@ def start():
     global ledger
     if "CHAOS" not in os.environ:
         return
-    if "FAKETIME" in os.environ:
-        _replace_sleep()
-        # The lease backup sleeps too, and cannot be patched. It reads no wall clock, so it runs without the library.
-        LeaseBackup._spawn_process = mock.patch.dict(os.environ, LD_PRELOAD="")(LeaseBackup._spawn_process)
     os.environ.setdefault("CHAOS_WORKER", str(os.getpid()))  # for its children
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
     lifecycle.claim = _claiming(lifecycle.claim)
@@ -58,14 +49,6 @@ def start():
     lease_lost.connect(_on_lease_lost, weak=False)
     if "CHAOS_SURVEYS" in os.environ:
         _survey_early()
-
-
-def _replace_sleep():
-    """`time.sleep` fails under libfaketime. Replace it, also in each module that has already imported it by name."""
-    broken = time.sleep
-    for module in list(sys.modules.values()):
-        if getattr(module, "__dict__", {}).get("sleep") is broken:
-            module.sleep = lambda seconds: Event().wait(seconds)
 
 
 def _survey_early():

@@ -1,7 +1,7 @@
 """The task functions of a chaos run. Each records its start and its end, with its lease number."""
 
 import asyncio
-from threading import Event
+import time
 
 from django.utils import translation
 
@@ -29,21 +29,16 @@ __all__ = [
 ]
 
 
-def pause(seconds):
-    """Replace `time.sleep`, which fails under libfaketime."""
-    Event().wait(seconds)
-
-
 @task(takes_context=True)
 def work(context, uid, seconds=0.0):
     with recorded(context, uid):
-        pause(seconds)
+        time.sleep(seconds)
 
 
 @task(takes_context=True, max_attempts=1)
 def once(context, uid):
     with recorded(context, uid):
-        pause(0.1)
+        time.sleep(0.1)
 
 
 @task(takes_context=True)
@@ -57,7 +52,7 @@ def effect(context, uid, seconds=0.0):
     """Write one row in the transaction that settles the task. Each outage costs an attempt, so there are many."""
     with recorded(context, uid):
         Effect.objects.create(task_id=context.task_result.id, lease=context.lease)
-        pause(seconds)
+        time.sleep(seconds)
 
 
 @task(takes_context=True, atomic=True, max_attempts=2)
@@ -65,7 +60,7 @@ def long_effect(context, uid):
     """Run past a lease renewal. That updates the task's row, so the settle fails above READ COMMITTED."""
     with recorded(context, uid):
         Effect.objects.create(task_id=context.task_result.id, lease=context.lease)
-        pause(1.2)
+        time.sleep(1.2)
 
 
 @task(takes_context=True)
