@@ -1,4 +1,7 @@
-"""The task functions of a chaos run. Each records its start and its end, with its lease number."""
+"""The task functions of a chaos run. Each records its start and its end, with its lease number.
+
+They sleep in place of real work, so that faults find them running.
+"""
 
 import asyncio
 import time
