@@ -40,7 +40,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from django_dhara.durations import to_seconds
+from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 
 __all__ = [
     "ArgumentsError",
@@ -213,8 +213,8 @@ class _DelayError(DharaError):
     def __init__(self, delay: float | timedelta = 0, message: str = "") -> None:
         value: object = delay  # may also be a string, such as the value of a Retry-After header
         self.delay = float(value) if isinstance(value, str | bytes) else to_seconds(value)
-        if not 0 <= self.delay < float("inf"):
-            raise ValueError(f"{type(self).__name__} requires a delay of zero or more seconds, not {delay!r}")
+        if not 0 <= self.delay < (float("inf") if isinstance(delay, timedelta) else SMALLEST_TIMESTAMP):
+            raise ValueError(f"{type(self).__name__} requires a delay of zero or more seconds from now, not {delay!r}")
         super().__init__(message or f"again in {self.delay:g} s")
 
 

@@ -24,13 +24,13 @@ from asgiref.sync import sync_to_async
 
 from django_dhara.compat import DjangoTask, is_callable, task_backends
 from django_dhara.database.blocking import blocking
-from django_dhara.durations import to_seconds
+from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.encoding.typed import to_plain
 from django_dhara.errors import Cancel, DharaError, Discard, Snooze, SoftTimeout, TaskTimeout, exception_chain
 from django_dhara.tasks import registry, shards
 from django_dhara.tasks.limit_keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
-from django_dhara.tasks.options import MAX_DELAY, TaskLimits
+from django_dhara.tasks.options import TaskLimits
 from django_dhara.tasks.parameters import VARIADIC, parameters_of
 
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
@@ -266,9 +266,9 @@ def throttle_seconds(delay: object) -> float:
         ValueError: `delay` is none of these.
     """
     seconds = _parse_retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
-    if not 0 <= seconds <= MAX_DELAY.total_seconds():
+    if not 0 <= seconds < SMALLEST_TIMESTAMP:
         raise ValueError(
-            "throttle() requires a non-negative number of seconds, a timedelta or the value of a Retry-After header, "
+            "throttle() requires zero or more seconds from now, a timedelta or the value of a Retry-After header, "
             f"not {delay!r}."
         )
     return seconds

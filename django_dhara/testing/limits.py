@@ -72,9 +72,10 @@ def assert_throttles(
     expected = None if seconds is None else limits.throttle_seconds(seconds)
     if not any(_matches(throttled_key, limit, key) and expected in (None, delay) for throttled_key, delay in throttles):
         duration = "" if expected is None else f" for {expected:g} s"
-        actual = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in throttles) or "nothing"
+        actual = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in dict.fromkeys(throttles))
         raise AssertionError(
-            f"The block should have throttled {_format_limit(limit, key)}{duration}. It throttled {actual}."
+            f"The block should have throttled {_format_limit(limit, key)}{duration}. "
+            f"It throttled {actual or 'nothing'}."
         )
 
 

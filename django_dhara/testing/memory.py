@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
@@ -162,7 +162,7 @@ class Memory:
     """
 
     def __init__(
-        self, entries: list[Entry], plan: Plan | None = None, throttled_until: Mapping[str, datetime] | None = None
+        self, entries: list[Entry], plan: Plan | None = None, throttled_until: dict[str, datetime] | None = None
     ) -> None:
         self.entries, self._plan = entries, plan or Plan()
         self._throttled_until = {} if throttled_until is None else throttled_until
@@ -196,7 +196,7 @@ class Memory:
         release_and_run()  # tasks may have expired
         now = timezone.now()
         oldest = self.oldest_by_key()
-        due_entries = [entry for entry in self._pending_entries(unknown) if entry.run_at <= now]
+        due_entries = [entry for entry in self._pending_entries(unknown) if self._starts_at(entry) <= now]
         ready = [entry for entry in due_entries if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
         # The sort is stable, so ties stay in the order they were enqueued.
         ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
@@ -266,11 +266,12 @@ class Memory:
         return timezone.now()
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        entries = (entry for entry in self._pending_entries(unknown) if self._is_timed(entry))
-        next_run_at = min((entry.run_at for entry in entries if entry.run_at > after), default=None)
+        starts = (self._starts_at(entry) for entry in self._pending_entries(unknown) if self._is_timed(entry))
+        next_run_at = min((start for start in starts if start > after), default=None)
         return None if next_run_at is None else max(next_run_at - timezone.now(), timedelta(0))
 
     def shift(self, back: timedelta) -> None:
+        self._move_throttles(-back)
         for entry in self.entries:
             if self._is_timed(entry):
                 entry.run_at -= back
@@ -278,6 +279,7 @@ class Memory:
             entry.expires_at = entry.expires_at and entry.expires_at - back
 
     def unshift(self, forth: timedelta) -> None:
+        self._move_throttles(forth)
         now = timezone.now()
         for entry in self.entries:
             if self._is_timed(entry):
@@ -285,6 +287,11 @@ class Memory:
                 entry.steps.move_deadlines(forth, after=now)
             if entry.expires_at and entry.expires_at > now:
                 entry.expires_at += forth
+
+    def _move_throttles(self, by: timedelta) -> None:
+        if not self._plan.leave_waiting:
+            now = timezone.now()
+            self._throttled_until |= {key: until + by for key, until in self._throttled_until.items() if until > now}
 
     def _is_timed(self, entry: Entry) -> bool:
         """Return whether the task is queued and not parked; see `plan.NEVER`."""
@@ -308,18 +315,23 @@ class Memory:
         return [entries[id_].result for id_ in ids if id_ in entries]
 
     def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
+        now = timezone.now()
         for entry in self.entries:
             is_selected = self._is_selected(entry)
-            is_left_waiting = entry.id in self._set_aside or self._is_throttled(entry)
+            is_throttled = self._plan.leave_waiting and any(end > now for end in self._throttle_ends(entry))
+            is_left_waiting = entry.id in self._set_aside or is_throttled
             if entry.is_released and is_selected and entry.claim.function not in unknown and not is_left_waiting:
                 yield entry
 
     def _is_selected(self, entry: Entry) -> bool:
         return self._plan.queues is None or entry.claim.queue in self._plan.queues
 
-    def _is_throttled(self, entry: Entry) -> bool:
-        now = timezone.now()
-        return any(self._throttled_until.get(key, now) > now for key in split_line(entry.claim.line or ""))
+    def _starts_at(self, entry: Entry) -> datetime:
+        return max([entry.run_at, *self._throttle_ends(entry)])
+
+    def _throttle_ends(self, entry: Entry) -> list[datetime]:
+        keys = split_line(entry.claim.line or "")
+        return [self._throttled_until[key] for key in keys if key in self._throttled_until]
 
 
 def mark_running(entry: Entry, worker: UUID) -> Claim:

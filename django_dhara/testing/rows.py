@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import cast
 from uuid import UUID
 
-from django.db.models import Exists, F, OuterRef, Q, QuerySet
+from django.db.models import Exists, F, Min, OuterRef, Q, QuerySet
 from django.db.models.functions import Least, Now
 
 from django_dhara import lifecycle
@@ -24,7 +24,7 @@ from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim_planner import LimitClaimer
 from django_dhara.limits.keys import Lane
 from django_dhara.logs.warning_store import store_warnings
-from django_dhara.models import MAX_COUNT, Queue, Step, Task, TaskQuerySet
+from django_dhara.models import MAX_COUNT, LimitKey, Queue, Step, Task, TaskQuerySet
 from django_dhara.pruning.retention import erase_all
 from django_dhara.results import TaskResult, read_results
 from django_dhara.run import execution
@@ -45,32 +45,24 @@ _IS_OPEN_WAIT = Q(state=StepState.OPEN, kind__in=WAIT_KINDS)
 
 
 class _ClaimerWithoutRates(LimitClaimer):
-    """Claims tasks while ignoring rate limits and, by default, throttles, so that tests do not depend on timing."""
-
-    respects_throttles = False
+    """Claims tasks while ignoring rate limits, so that tests do not depend on timing."""
 
     def _read_capacities(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
         capacities = super()._read_capacities(execute, lane, keys)
         for capacity in capacities.values():
             capacity.number = None if capacity.rule.seconds else capacity.number
-            capacity.throttled_seconds = capacity.throttled_seconds if self.respects_throttles else 0.0
         return capacities
 
 
 class DatabaseStore:
-    """Claims and updates a backend's tasks in the database, optionally only in some of its queues.
+    """Claims and updates a backend's tasks in the database, optionally only in some of its queues."""
 
-    Args:
-        throttles: whether throttled tasks have to wait.
-    """
-
-    def __init__(self, backend: DharaBackend, plan: Plan, *, throttles: bool) -> None:
+    def __init__(self, backend: DharaBackend, plan: Plan) -> None:
         self._backend, self._plan, self._queues = backend, plan, plan.queues
         self._database = backend.settings.database
         self._execute = Statements(self._database)
         self._selection = QueueSelection(backend.alias, plan.queues or ())
         self._claimer = _ClaimerWithoutRates(self._selection, 0.0)
-        self._claimer.respects_throttles = throttles
         self._set_aside: set[UUID] = set()
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
@@ -174,21 +166,25 @@ class DatabaseStore:
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
         """Return the time until the next task is due, or None. Due times up to `after` and parked tasks are ignored."""
         paused_queues = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
-        waiting_tasks = self._timed_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
+        waiting_tasks = self._timed_tasks().on_queues(self._queues or ())
         waiting_tasks = waiting_tasks.exclude(function__in=unknown).exclude(queue__in=paused_queues.values("name"))
         waiting_tasks = waiting_tasks.exclude(self._is_set_aside())
-        wait = (
-            waiting_tasks.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
-        )
-        return None if wait is None else max(wait, timedelta(0))
+        throttles = self._timed_throttles(after).filter(Exists(waiting_tasks.filter(line__contains=OuterRef("key"))))
+        soonest = [
+            waiting_tasks.filter(run_at__gt=after).aggregate(wait=Min(F("run_at") - Now()))["wait"],
+            throttles.aggregate(wait=Min(F("throttled_until") - Now()))["wait"],
+        ]
+        return min((max(wait, timedelta(0)) for wait in soonest if wait is not None), default=None)
 
     def shift(self, back: timedelta) -> None:
-        """Simulate the passing of time: move back the due times of tasks, and the deadlines of their waits."""
+        """Simulate the passing of time: move back due times, the deadlines of waits, and the ends of throttles."""
+        self._timed_throttles(Now()).update(throttled_until=F("throttled_until") - back)
         self._open_waits(self._timed_tasks()).update(deadline=F("deadline") - back)
         self._timed_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
-        """Undo `shift` for tasks that are still waiting."""
+        """Undo `shift` for tasks that are still waiting, and for throttles that have not ended."""
+        self._timed_throttles(Now()).update(throttled_until=F("throttled_until") + forth)
         self._open_waits(self._timed_tasks()).filter(deadline__gt=Now()).update(deadline=F("deadline") + forth)
         self._timed_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
         self._queued_tasks().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
@@ -220,6 +216,11 @@ class DatabaseStore:
         if self._plan.leave_waiting:
             return self._queued_tasks().exclude(Exists(own_waits))
         return self._queued_tasks().exclude(Exists(own_waits.filter(deadline=None)), run_at__gt=Now() + NEVER)
+
+    def _timed_throttles(self, after: datetime | Now) -> QuerySet[LimitKey]:
+        """Return the throttles that end after this time, unless no time passes for them."""
+        keys = LimitKey.objects.using(self._database).filter(backend=self._backend.alias, throttled_until__gt=after)
+        return keys.none() if self._plan.leave_waiting else keys
 
     def _queued_tasks(self) -> TaskQuerySet:
         return Task.objects.using(self._database).filter(backend=self._backend.alias, state__in=QUEUED)

@@ -16,6 +16,7 @@ import time
 import warnings
 from contextlib import suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
 
@@ -341,11 +342,11 @@ _RAISED = {
     "value": lambda: ValueError("it broke"),
     "discard": lambda: Discard("never"),
     "snooze": lambda: Snooze(0.1),
-    "snooze for ever": lambda: Snooze(1e300),
+    "snooze for ever": lambda: Snooze(timedelta.max),
     "snooze nan": lambda: OddSnooze(float("nan")),
     "snooze text": lambda: OddSnooze("soon"),
     "snooze backwards": lambda: OddSnooze(-5),
-    "retry for ever": lambda: Retry(1e13),
+    "retry for ever": lambda: Retry(timedelta.max),
 }
 _RETURNED = {
     "nul": lambda: "a\x00b",

@@ -209,6 +209,13 @@ def test_a_unix_timestamp_is_not_taken_for_seconds(option):
         add.using(**{option: time.time() + 30})
 
 
+@pytest.mark.parametrize("error", [Snooze, Retry])
+@pytest.mark.parametrize("value", [1.8e9, "1799543207"])
+def test_a_unix_timestamp_is_not_taken_for_a_delay(error, value):
+    with pytest.raises(ValueError, match=f"seconds from now, not {value!r}"):
+        error(value)
+
+
 def test_a_shorter_timedelta_shortens_the_soft_timeout():
     assert task(soft_timeout=50)(work).using(timeout=timedelta(seconds=30)).soft_timeout == 30
 

@@ -280,7 +280,8 @@ def test_a_date_may_be_years_ahead():
 
 
 @pytest.mark.parametrize(
-    "value", ["", "soon", "-1", "nan", "Wed, 32 Oct 2037 07:28:00 GMT", "1 Jan 9999 0:00", None, True]
+    "value",
+    ["", "soon", "-1", "nan", "Wed, 32 Oct 2037 07:28:00 GMT", "1 Jan 9999 0:00", None, True, "1799543207", 1.8e9],
 )
 def test_throttle_reports_an_invalid_value(value):
     with pytest.raises(ValueError, match=f"a Retry-After header, not {value!r}"):

@@ -189,8 +189,9 @@ def test_throttles_are_asserted():
     with assert_throttles(API, key=7, seconds=HOUR):
         fetch.enqueue(7), run_all(), API.throttle(3600, 7)
     for limit, named in [(Limit(5), {}), (API, {"key": 8}), (None, {"seconds": 3})]:
-        with pytest.raises(AssertionError, match="key '7' for 30 s"), assert_throttles(limit, **named):
+        with pytest.raises(AssertionError, match="key '7' for 30 s") as failure, assert_throttles(limit, **named):
             fetch.enqueue(7), run_all(include_scheduled=True)
+        assert str(failure.value).count("for 30 s") == 1
 
 
 @only("real", "Manual")

@@ -205,6 +205,33 @@ def test_a_throttle_holds_back_only_its_key_even_after_a_rollback():
     assert run_one(include_scheduled=True) is not None
 
 
+@only("real", "Manual")
+def test_a_throttle_lasts_for_its_duration_when_time_is_moved():
+    CRM.throttle(HOUR, "a")
+    throttled, later = push.enqueue("a"), push.using(run_after=0.5 * HOUR).enqueue("b")
+    assert run_all(at=1) == []
+    assert [result.id for result in run_all(at=0.9 * HOUR)] == [later.id]
+    assert run_all(at=0.9 * HOUR) == []  # each call counts from the real present
+    assert [result.id for result in run_all(at=HOUR)] == [throttled.id]
+
+
+@only("real", "Manual")
+def test_a_throttle_that_a_task_sets_counts_from_the_simulated_time():
+    push.using(run_after=HOUR).enqueue("a", 429)
+    run_all(at=HOUR + timedelta(seconds=1500))
+    assert RAN == [("a", 429)] * 3  # after 0, 600 and 1,200 seconds
+
+
+@only("real", "Manual")
+def test_no_time_passes_for_a_throttle_that_holds_no_task_or_leaves_it_waiting():
+    CRM.throttle(HOUR, "a")
+    run_all(include_scheduled=True)
+    throttled, later = push.enqueue("a"), echo.using(run_after=2 * HOUR).enqueue()
+    assert [result.id for result in run_all(leave_waiting=True, include_scheduled=True)] == [later.id]
+    assert run_all(at=0.9 * HOUR) == []
+    assert [result.id for result in run_all(include_scheduled=True)] == [throttled.id]
+
+
 @only("real")
 def test_run_now_wakes_a_task_that_was_left_waiting():
     sleeper = snooze.enqueue(3600)
