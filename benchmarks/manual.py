@@ -1,19 +1,55 @@
-"""The tables of docs/benchmarks.md: the recorded figures that help a user to choose."""
+"""The tables of docs/benchmarks.md and the README: the recorded figures that help a user to choose."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks import results, table
 from benchmarks.workloads.workload import CELERY, US
 
+
+class _Headline(NamedTuple):
+    """A row of the README, which compares one figure of a workload's rows `ours` and `theirs`."""
+
+    title: str
+    workload: str
+    metric: str
+    ours: str
+    theirs: str
+    is_less_better: bool = True
+
+
+_DEFAULT_CELERY = "celery-defaults"
+_OURS_UNTUNED, _THEIRS_UNTUNED = "CONN_MAX_AGE=0, processes", "celery, prefork, CONN_MAX_AGE=0"
+_OURS_TUNED, _THEIRS_TUNED = "4 processes", "celery, prefork, early acknowledgement"
+_BREAKER, _NO_BREAKER, _RETRYING_CELERY = "breaker, 1 worker", "no breaker, 1 worker", "celery, 1 worker"
+_HEADLINES = (
+    _Headline(
+        "tasks per second that read and save a row, 4 processes",
+        "W19", "rate", _OURS_UNTUNED, _THEIRS_UNTUNED, is_less_better=False,
+    ),
+    _Headline(
+        "the same with persistent connections and a tuned Celery",
+        "W19", "rate", _OURS_TUNED, _THEIRS_TUNED, is_less_better=False,
+    ),
+    _Headline("tasks per second that do nothing, 1 worker", "W1", "rate", US, _DEFAULT_CELERY, is_less_better=False),
+    _Headline("ms for one enqueue", "W2", "p50", US, _DEFAULT_CELERY),
+    _Headline("ms from the enqueue to the start", "W4", "p50", US, _DEFAULT_CELERY),
+    _Headline("MB for 8 processes of a site with large imports", "W28", "memory", US, CELERY),
+    _Headline(
+        "calls to a service that hangs for 40 s, with a breaker in Dhara", "W29", "calls", _BREAKER, _RETRYING_CELERY
+    ),
+    _Headline("seconds to catch up once that service is back", "W29", "recovery", _BREAKER, _RETRYING_CELERY),
+)  # fmt: skip
+
 #: The rows of W19, each with its title in the manual.
 _REAL_TASKS = {
+    _OURS_UNTUNED: "Dhara, 4 processes, `CONN_MAX_AGE=0` (Django's default)",
+    _THEIRS_UNTUNED: "Celery with its defaults, 4 processes, `CONN_MAX_AGE=0`",
     "bare, 4 loops": "no queue, 4 processes",
-    "bare, 4 children": "no worker, 4 processes whose parent only claims and settles",
-    "4 processes": "Dhara, 4 processes",
-    "celery, prefork, early acknowledgement": "Celery, 4 processes, early acknowledgement (its default)",
+    _OURS_TUNED: "Dhara, 4 processes",
+    _THEIRS_TUNED: "Celery, 4 processes, early acknowledgement",
     "celery, prefork": "Celery, 4 processes, `acks_late`",
     "default threads": "Dhara, 10 threads",
     "celery, thread pool": "Celery, 10 threads, `acks_late`",
@@ -32,11 +68,17 @@ _COMPARED = (
     ("latency p50, ms", "W4", "p50"),
 )
 
-_OUTAGE = {"no breaker, 1 worker": "Dhara without a breaker", "celery, 1 worker": "Celery"}
+_OUTAGE = {_NO_BREAKER: "Dhara without a breaker", _RETRYING_CELERY: "Celery"}
+_SNAPSHOT, _NO_SNAPSHOT = "500,000 in bulk, with the snapshot", "500,000 in bulk, without"
 
 #: A title, a workload, a metric, Dhara's row, and the titles of the rows beside it.
 _Measurement = tuple[str, str, str, str, Mapping[str, str]]
 _OTHERS: tuple[_Measurement, ...] = (
+    ("tasks per second that wait 50 to 200 ms in 20 slots, of a possible 160", "W5", "rate", US, {CELERY: "Celery"}),
+    ("ms until such a task is completed, p99, with 100 a second sent over HTTP", "W9", "p99", US, {}),
+    ("tasks per second in a burst of 5,800 that each write a row", "W10", "rate", US, {CELERY: "Celery"}),
+    ("tasks of that burst that never started, worst round", "W10", "lost", US, {CELERY: "Celery"}),
+    ("tasks per second while an old transaction stays open", "W8", "rate", _SNAPSHOT, {_NO_SNAPSHOT: "without it"}),
     ("statements per second of an idle worker", "W6", "statements", US, {}),
     ("ms for the admin's list of 5 million tasks", "W11", "tasks", US, {}),
     ("ms for its slowest search", "W11", "search, bare value among pending tasks", US, {}),
@@ -44,9 +86,9 @@ _OTHERS: tuple[_Measurement, ...] = (
     ("ms of CPU time added to a site's start", "W27", "cpu", US, {"celery-apps": "Celery with its two Django apps"}),
     ("MB added to a site's process", "W27", "memory", US, {"celery-apps": "Celery with its two Django apps"}),
     ("MB for 8 children that import pandas, SciPy and six other libraries", "W28", "memory", US, {CELERY: "Celery"}),
-    ("calls to a service that hangs for 40 s, worst round", "W29", "calls", "breaker, 1 worker", _OUTAGE),
-    ("seconds that other tasks wait meanwhile, p95, worst round", "W29", "wait", "breaker, 1 worker", _OUTAGE),
-    ("seconds to catch up once the service is back, worst round", "W29", "recovery", "breaker, 1 worker", _OUTAGE),
+    ("calls to a service that hangs for 40 s, worst round", "W29", "calls", _BREAKER, _OUTAGE),
+    ("seconds that other tasks wait meanwhile, p95, worst round", "W29", "wait", _BREAKER, _OUTAGE),
+    ("seconds to catch up once the service is back, worst round", "W29", "recovery", _BREAKER, _OUTAGE),
 )
 
 _HEAD = ["", "Dhara", "for comparison"]
@@ -57,6 +99,20 @@ _COLLECTED: tuple[_Measurement, ...] = (
     ("values per second", "W30", "rate", "collected calls", _ONE_EACH),
     ("ms from a group's due time to its start, with 100,000 others", "W32", "mean", "100,000 waiting groups", _WAITING),
 )
+
+
+def headlines_table() -> str:
+    """Dhara's figures beside Celery's, with their ratios."""
+    runs = results.load()
+    rows = [_headline_row(runs[headline.workload], headline) for headline in _HEADLINES]
+    return _piped(["", "Dhara", "Celery", "ratio", "better"], rows)
+
+
+def _headline_row(run: Mapping[str, Any], headline: _Headline) -> list[str]:
+    ours, theirs = (run["rows"][row]["medians"][headline.metric] for row in (headline.ours, headline.theirs))
+    digits, ratio = _digits(run, headline.metric), ours / theirs
+    winner = "Dhara" if (ratio < 1) == headline.is_less_better else "Celery"
+    return [headline.title, table.figure(ours, digits), table.figure(theirs, digits), f"{ratio:.2g}", winner]
 
 
 def real_tasks_table() -> str:
@@ -83,7 +139,7 @@ def others_table() -> str:
 
 
 def collected_table() -> str:
-    """The figures of collected calls, with their own version and circumstances."""
+    """The figures of collected calls."""
     run = results.load()["W31"]
     costs = [
         [
@@ -93,9 +149,7 @@ def collected_table() -> str:
         ]
         for row in run["rows"]
     ]
-    version = run["versions"]["django_dhara"].split()[0]
-    figures = _piped(_HEAD, _measurement_rows(_COLLECTED) + costs)
-    return f"{figures}\n\nVersion {version}, measured on {_circumstances(run)}."
+    return _piped(_HEAD, _measurement_rows(_COLLECTED) + costs)
 
 
 def _measurement_rows(measurements: tuple[_Measurement, ...]) -> list[list[str]]:
@@ -112,8 +166,12 @@ def _measurement_rows(measurements: tuple[_Measurement, ...]) -> list[list[str]]
 
 def _figure(run: Mapping[str, Any], row: str, metric: str) -> str:
     """A figure with its range, or an empty string if the row did not take part."""
-    [digits] = (each["digits"] for each in run["metrics"] if each["name"] == metric)
-    return table.with_range(run["rows"][row], metric, digits) if row in run["rows"] else ""
+    return table.with_range(run["rows"][row], metric, _digits(run, metric)) if row in run["rows"] else ""
+
+
+def _digits(run: Mapping[str, Any], metric: str) -> int:
+    [digits] = (int(each["digits"]) for each in run["metrics"] if each["name"] == metric)
+    return digits
 
 
 def _piped(head: list[str], rows: list[list[str]]) -> str:

@@ -502,6 +502,7 @@ PARTS = (
     ("reference/log-events.md", "events", events_table),
     ("reference/retries.md", "stops", stops_table),
     ("guarantees.md", "arrows", arrows_table),
+    ("../README.md", "headlines", manual.headlines_table),
     ("benchmarks.md", "real", manual.real_tasks_table),
     ("benchmarks.md", "comparison", manual.comparison_table),
     ("benchmarks.md", "collected", manual.collected_table),

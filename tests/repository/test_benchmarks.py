@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import arguments, environments, estimate, pairs, plots, results, table, usage
+from benchmarks import arguments, environments, estimate, manual, pairs, plots, results, table, usage
 from benchmarks.measure import medians, percentile, rare_pause, rate
 from benchmarks.ours.done import exact_rate
 from benchmarks.peers.shared.service import call
@@ -465,24 +465,31 @@ def test_the_kept_page_is_made_from_the_kept_results():
     assert (results.FOLDER / "RESULTS.md").read_text(encoding="utf-8") == results.render(results.load())
 
 
-#: The manual has a separate table for these, which names its own version.
-COLLECTED = {"W30", "W31", "W32"}
-
-
-def test_all_recorded_workloads_ran_on_one_machine_and_on_the_version_that_the_manual_names():
+def test_all_recorded_workloads_ran_on_one_kind_of_processor_and_on_the_version_that_the_manual_names():
     page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
     runs = results.load()
     assert len({run["machine"]["cpu"] for run in runs.values()}) == 1
-    [version] = {runs[name]["versions"]["django_dhara"].split()[0] for name in runs.keys() - COLLECTED - {"W25"}}
+    [version] = {run["versions"]["django_dhara"].split()[0] for run in runs.values()}
     assert f"from version {version} " in page
-    assert f"version {runs['W25']['versions']['django_dhara'].split()[0]}, the [soak test]" in page
 
 
 def test_the_workloads_that_the_manual_quotes_together_ran_on_one_commit():
     page = (results.FOLDER.parent / "docs/benchmarks.md").read_text(encoding="utf-8")
     quoted, runs = {"W2", "W3", *re.findall(r"\bW\d+\b", page)}, results.load()  # it says "W1 to W4"
-    for names in quoted - COLLECTED, COLLECTED:
-        assert len({runs[name]["versions"]["django_dhara"] for name in names}) == 1
+    assert len({runs[name]["versions"]["django_dhara"] for name in quoted}) == 1
+
+
+@pytest.mark.parametrize(
+    ("workload", "metric", "title", "cells"),
+    [("W1", "rate", "do nothing", "| 3 | Dhara |"), ("W4", "p50", "to the start", "| 3 | Celery |")],
+)
+def test_the_readme_prefers_a_higher_rate_and_a_shorter_time(monkeypatch, workload, metric, title, cells):
+    runs = results.load()
+    rows = runs[workload]["rows"]
+    rows["django-dhara"]["medians"][metric], rows["celery-defaults"]["medians"][metric] = 6, 2
+    monkeypatch.setattr(results, "load", lambda: runs)
+    [line] = (line for line in manual.headlines_table().splitlines() if title in line)
+    assert line.endswith(cells)
 
 
 def test_the_page_lists_the_workloads_without_figures(section):
