@@ -50,6 +50,11 @@ def connect() -> psycopg.Connection[Any]:
     return psycopg.connect(harness.DSN, autocommit=True)
 
 
+def plan_like_a_worker(connection: psycopg.Connection[Any]) -> None:
+    """Otherwise, the server would plan each claim again once the table has statistics."""
+    connection.execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")
+
+
 def new_worker_id() -> UUID:
     """The database refuses claims with a UUID of version 4, and earlier commits have no function that makes others."""
     return UUID(int=random.getrandbits(64))
@@ -86,7 +91,7 @@ def worker(slots: int) -> None:
     with connect() as connection:
         loop = Loop(connection, new_worker_id(), _REAL_BATCH if children or coroutines else _BATCH)
         if children or coroutines:
-            connection.execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")  # as in a worker
+            plan_like_a_worker(connection)
         if children:
             _supervise(loop, children)
         if coroutines:

@@ -143,6 +143,7 @@ def claims(count: str) -> None:
 
     seconds = []
     with bare.connect() as connection:
+        bare.plan_like_a_worker(connection)
         loop = bare.Loop(connection, bare.new_worker_id(), _CLAIM)
         for _ in range(_UNMEASURED + int(count)):
             began = time.perf_counter()
