@@ -40,7 +40,7 @@ _HEADLINES = (
     _Headline(
         "calls to a service that hangs for 40 s, with a breaker in Dhara", "W29", "calls", _BREAKER, _RETRYING_CELERY
     ),
-    _Headline("seconds to catch up once that service is back", "W29", "recovery", _BREAKER, _RETRYING_CELERY),
+    _Headline("seconds to catch up once it is back, worst round", "W29", "recovery", _BREAKER, _RETRYING_CELERY),
 )  # fmt: skip
 
 #: The rows of W19, each with its title in the manual.
