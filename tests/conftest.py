@@ -174,6 +174,8 @@ def _only_used_tables_are_emptied():
     names = {model._meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
 
     def empty():
+        if connection.connection and not connection.is_usable():  # some tests end all sessions of the database
+            connection.close()
         with connection.cursor() as cursor:
             [used] = cursor.execute(USED_TABLES, [list(names)]).fetchone()
             if used:
