@@ -8,6 +8,7 @@ from math import inf
 
 #: Maps a bug to the function that plants it and a set of rules, at least one of which must be violated.
 PLANTS = {}
+LOST_WAKE_UP = "messages wake no task"
 
 
 def plant(name, *rules):
@@ -126,7 +127,7 @@ def _tasks_pay_for_unhealthy_workers():
     _module("worker.control.prober").Prober._may_repeat = lambda *arguments: False
 
 
-@plant("messages wake no task", "left")
+@plant(LOST_WAKE_UP, "left")
 def _messages_wake_no_task():
     _replace("steps.messages", "_SEND", "wakes = true", "wakes = false")
 

@@ -10,10 +10,10 @@ import psycopg
 from tests.chaos import history
 from tests.chaos.checker import Verdict
 from tests.chaos.mixed import audit, catalog, smtp, verdict
-from tests.chaos.mixed.capabilities import environments, expiry, sessions, shards, standby, tenants
+from tests.chaos.mixed.capabilities import durable, environments, expiry, sessions, shards, standby, tenants
 from tests.chaos.mixed.capabilities.limits import RATE_REACHED
 from tests.chaos.mixed.evidence import MixedEvidence
-from tests.chaos.mixed.plants import PLANTS
+from tests.chaos.mixed.plants import LOST_WAKE_UP, PLANTS
 from tests.chaos.profiles import BACKLOG, BURSTS, EAST
 from tests.chaos.server import DATABASE
 from tests.chaos.stage import LONG_MINUTES, STALLED, Stage
@@ -69,6 +69,9 @@ class MixedStage(Stage):
 
     def _has_seen_enough(self, e):
         """Has every expected event occurred, or has the planted bug been found?"""
+        if self.plan.plant == LOST_WAKE_UP:  # a timeout or an operator frees most of the tasks that it affects
+            self.plan.write_missing([durable.AWAITED])
+            return len(durable.not_yet_woken(e)) >= 3
         _, broken = PLANTS.get(self.plan.plant, (None, ()))
         if not broken or "left" in broken:  # while the load lasts, tasks are always left
             missed = Verdict([], verdict.hits(e), self.floors).missed

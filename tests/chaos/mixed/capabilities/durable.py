@@ -23,6 +23,7 @@ from tests.chaos.mixed.records import note
 DAY, ROWS = 86_400, 3
 #: What a COMPLETED task has done exactly once, in this order.
 WORK = ["open", *(f"row {number}" for number in range(ROWS)), "close"]
+AWAITED = "messages sent to a waiting task"
 
 
 @function()
@@ -149,9 +150,20 @@ def completed(e):
     return sum(life[-1].state == "COMPLETED" for life in _lives(e))
 
 
-@occurrence("messages sent to a waiting task", 2)
+def _awaited(e):
+    return [each["id"] for each in e.noted("message") if "is_awaited" in each.fields and each["answer"] == "sent"]
+
+
+@occurrence(AWAITED, 2)
 def awaited(e):
-    return sum("is_awaited" in each.fields and each["answer"] == "sent" for each in e.noted("message"))
+    return len(_awaited(e))
+
+
+def not_yet_woken(e):
+    """The ids of the tasks that would wait for a day, and have not gone on since their message was sent."""
+    waiting = {life.id for life in _lives(e) if life.kwargs["patience"] == DAY and not life.ends}
+    woken = {each["id"] for each in e.noted("step") if each["name"] != "open"}
+    return waiting.intersection(_awaited(e)) - woken
 
 
 @occurrence("messages received", 2)
