@@ -69,7 +69,7 @@ class MixedStage(Stage):
 
     def _has_seen_enough(self, e):
         """Has every expected event occurred, or has the planted bug been found?"""
-        if self.plan.plant == LOST_WAKE_UP:  # a timeout or an operator frees most of the tasks that it affects
+        if self.plan.plant == LOST_WAKE_UP:  # a timeout or an operator can free the tasks that it affects
             self.plan.write_missing([durable.AWAITED])
             return len(durable.not_yet_woken(e)) >= 3
         _, broken = PLANTS.get(self.plan.plant, (None, ()))
